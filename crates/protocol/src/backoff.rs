@@ -61,6 +61,45 @@ pub fn jitter(delay: Duration, random: f64) -> Duration {
     Duration::try_from_secs_f64(delay.as_secs_f64() * (0.5 + random)).unwrap_or(delay)
 }
 
+/// A seeded pseudo-random generator, so that simulations are reproducible.
+#[derive(Clone, Debug)]
+pub struct Jitter {
+    state: u64,
+}
+
+impl Jitter {
+    /// Creates a generator. `seed` should be unique to the client.
+    #[must_use]
+    pub fn new(seed: &str) -> Self {
+        // FNV-1a.
+        let state = seed.bytes().fold(0xcbf2_9ce4_8422_2325, |hash: u64, byte| {
+            (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
+        });
+        Jitter { state }
+    }
+
+    /// Returns the next random number.
+    pub fn next_u64(&mut self) -> u64 {
+        // SplitMix64.
+        self.state = self.state.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let mut mixed = self.state;
+        mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        mixed ^ (mixed >> 31)
+    }
+
+    /// Scales `backoff` by a random factor between 0.5 and 1.5.
+    pub fn spread(&mut self, backoff: Duration) -> Duration {
+        let thousandths = u32::try_from(self.next_u64() % 1_000).unwrap_or_default();
+        jitter(backoff, f64::from(thousandths) / 1_000.0)
+    }
+
+    /// Returns a random duration between zero and `max`.
+    pub fn up_to(&mut self, max: Duration) -> Duration {
+        self.spread(max).saturating_sub(max / 2)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -82,5 +121,15 @@ mod tests {
             assert_eq!(jitter(Duration::from_secs(1), random), Duration::from_millis(expected));
         }
         assert_eq!(jitter(Duration::MAX, 0.9), Duration::MAX);
+    }
+
+    #[test]
+    fn depends_only_on_seed() {
+        let backoff = |seed: &str| {
+            let mut jitter = Jitter::new(seed);
+            [0; 4].map(|_| jitter.spread(Duration::from_millis(500)))
+        };
+        assert_eq!(backoff("a"), backoff("a"));
+        assert_ne!(backoff("a"), backoff("b"));
     }
 }

@@ -14,6 +14,15 @@ fn listed_in(file: &str) -> Vec<String> {
     quoted(text.split_once("before it:").unwrap().1.split_once('.').unwrap().0).collect()
 }
 
+/// Returns the modules in the first column of the table in the comment of `file`, lowest first.
+fn table_in(file: &str) -> Vec<String> {
+    let text = read(file);
+    let first_cells = text.lines().filter_map(|line| line.strip_prefix("//! |")?.split('|').next());
+    let mut layers: Vec<String> = first_cells.flat_map(quoted).collect();
+    layers.reverse();
+    layers
+}
+
 /// Checks that no file in `folder` has a path that starts with `prefix` and names a higher layer.
 fn check(folder: &str, prefix: &str, layers: &[String]) {
     let mut imports = 0;
@@ -25,7 +34,10 @@ fn check(folder: &str, prefix: &str, layers: &[String]) {
             continue;
         };
         for rest in read(&file).split(prefix).skip(1).filter(|_| !path.contains("tests")) {
-            let name = rest.split(|character: char| !character.is_alphanumeric()).next().unwrap();
+            let name = rest
+                .split(|character: char| !character.is_alphanumeric() && character != '_')
+                .next()
+                .unwrap();
             assert!(!layers[own + 1..].iter().any(|layer| layer == name), "{folder}/{path} imports {name}");
             imports += 1;
         }
@@ -40,11 +52,22 @@ fn modules_import_only_from_lower_layers() {
     check("crates/cli/src", "crate::", &listed_in("crates/cli/src/lib.rs"));
     check("crates/sidecar/src", "crate::", &listed_in("crates/sidecar/src/lib.rs"));
     check("src/http", "crate::http::", &listed_in("src/http/mod.rs"));
-    for folder in ["actors/src", "crates/coordinator/src"] {
-        let table = read(format!("{folder}/lib.rs"));
-        let mut layers: Vec<String> =
-            table.lines().filter(|line| line.starts_with("//! |")).flat_map(quoted).collect();
-        layers.reverse();
-        check(folder, "crate::", &layers);
+    for folder in ["actors/src", "crates/coordinator/src", "crates/consumer-core/src"] {
+        check(folder, "crate::", &table_in(&format!("{folder}/lib.rs")));
+    }
+    for module in ["schedule", "session", "shared"] {
+        let folder = format!("crates/consumer-core/src/{module}");
+        check(&folder, "use super::", &table_in(&format!("{folder}/mod.rs")));
+    }
+}
+
+#[test]
+fn cores_depend_on_no_crate_that_does_io() {
+    for core in ["consumer-core", "group-core"] {
+        let manifest: toml::Table = read(format!("crates/{core}/Cargo.toml")).parse().unwrap();
+        let dependencies = manifest["dependencies"].as_table().unwrap();
+        for name in ["tokio", "redis", "rsc-redis", "parking_lot"] {
+            assert!(!dependencies.contains_key(name), "{core} depends on {name}");
+        }
     }
 }

@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use rsc_consumer_core::{Callback, Order, RetryPolicy, Settings};
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::names::check_member_id;
 use rsc_protocol::{GroupKey, envelope};
@@ -15,7 +16,6 @@ use rsc_redis::{CommandError, ConnectionSettings, IoRuntime, RedisClientError, R
 use tokio::runtime::Handle;
 
 use super::context::{Context, RedisActivity};
-use super::core::{Callback, Order, RetryPolicy, Settings};
 use super::failure_log::FailureLog;
 use super::handle::{Callbacks, Consumer, Receiver, Shard};
 use super::io::connections::ConsumerConnections;

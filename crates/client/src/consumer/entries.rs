@@ -1,100 +1,9 @@
-//! Stream entries, and parsers for replies to Redis stream commands.
+//! Parsers for replies to Redis stream commands.
 
 use ::redis::Value;
-use rsc_protocol::envelope;
+use rsc_consumer_core::{Entry, PendingEntry};
 use rsc_protocol::monitoring::EntryId;
 use rsc_redis::{RedisClientError, text, unexpected};
-
-/// Estimates of the memory that a buffered message and each of its fields need beyond their data.
-const ENTRY_OVERHEAD: usize = 384;
-pub(crate) const FIELD_OVERHEAD: usize = 80;
-
-/// A field name and its value.
-pub(crate) type Field = (Vec<u8>, Vec<u8>);
-
-/// A stream entry.
-#[derive(Debug)]
-pub struct Entry {
-    pub(crate) id: String,
-    /// The parsed ID.
-    pub position: EntryId,
-    /// The reserved fields (protocol: "Message envelope").
-    pub(crate) envelope: Vec<Field>,
-    /// The application's fields.
-    pub(crate) fields: Vec<Field>,
-    /// The index in `fields` of the key of a message that has no `rsc-key`.
-    key_index: Option<usize>,
-    /// The approximate memory use in bytes.
-    pub(crate) size: usize,
-    /// False if only the key and the epoch were loaded, so that the message has to be parked.
-    pub(crate) has_payload: bool,
-}
-
-impl Entry {
-    /// Keeps the text of `id`, which is cheaper than formatting it again. Fails if it is not an ID.
-    pub(crate) fn new(id: String, fields: Vec<Field>) -> Result<Self, RedisClientError> {
-        let position = parse_id(&id)?;
-        Ok(Entry::from_parts(id, position, fields))
-    }
-
-    /// Separates the envelope from the application's fields. `id` is the text of `position`.
-    pub fn from_parts(id: String, position: EntryId, mut fields: Vec<Field>) -> Self {
-        let data: usize = fields.iter().map(|(name, value)| name.len() + value.len() + FIELD_OVERHEAD).sum();
-        let envelope = fields.extract_if(.., |(name, _)| envelope::is_reserved(name)).collect();
-        Entry {
-            id,
-            position,
-            envelope,
-            fields,
-            key_index: None,
-            size: data + ENTRY_OVERHEAD,
-            has_payload: true,
-        }
-    }
-
-    /// Stands for a message whose fields need `data` bytes once they are loaded.
-    #[must_use]
-    pub fn without_payload(position: EntryId, key: Vec<u8>, epoch: Vec<u8>, data: usize) -> Self {
-        Entry {
-            id: position.to_string(),
-            position,
-            envelope: vec![(envelope::KEY.into(), key), (envelope::EPOCH.into(), epoch)],
-            fields: Vec::new(),
-            key_index: None,
-            size: data.saturating_add(ENTRY_OVERHEAD),
-            has_payload: false,
-        }
-    }
-
-    /// Takes the key from the last field with this name, unless the message has an `rsc-key`.
-    pub(crate) fn use_key_field(&mut self, name: &str) {
-        if self.reserved(envelope::KEY).is_none() {
-            self.key_index = self.fields.iter().rposition(|(field, _)| field == name.as_bytes());
-        }
-    }
-
-    /// Returns the key that orders the message, if it has one.
-    pub fn key(&self) -> Option<&[u8]> {
-        self.reserved(envelope::KEY).or_else(|| self.key_field_value())
-    }
-
-    /// Returns the value of the consumer's `key_field`, if that is the message's key.
-    pub(crate) fn key_field_value(&self) -> Option<&[u8]> {
-        let (_name, value) = self.fields.get(self.key_index?)?;
-        Some(value)
-    }
-
-    /// Returns the epoch of the layout that routed the message, or 0 if it has none.
-    pub fn epoch(&self) -> u64 {
-        let stamp = self.reserved(envelope::EPOCH).and_then(|stamp| str::from_utf8(stamp).ok());
-        stamp.and_then(|stamp| stamp.parse().ok()).unwrap_or(0)
-    }
-
-    /// Returns the value of an envelope field.
-    pub(crate) fn reserved(&self, name: &str) -> Option<&[u8]> {
-        envelope::field(&self.envelope, name)
-    }
-}
 
 /// Returns the start of the range after `id`. Redis rejects such a range after the highest possible
 /// ID, so that range contains the ID itself.
@@ -109,19 +18,6 @@ pub(crate) struct GroupInfo {
     /// The number of undelivered messages, if Redis knows it.
     pub(crate) lag: Option<u64>,
     pub(crate) has_pending: bool,
-}
-
-/// One row of `XPENDING`.
-#[derive(Clone, Debug)]
-pub struct PendingEntry {
-    /// The message's ID.
-    pub id: EntryId,
-    /// Empty after another client's `XNACK`.
-    pub consumer: String,
-    /// Milliseconds since the last delivery; negative after `XNACK`, or if the Redis clock went back.
-    pub idle: i64,
-    /// The delivery count.
-    pub count: u64,
 }
 
 /// One row of `XINFO CONSUMERS`.
@@ -164,7 +60,9 @@ fn entry(value: Value) -> Result<Option<Entry>, RedisClientError> {
     while let (Some(name), Some(value)) = (values.next(), values.next()) {
         fields.push((bytes(name)?, bytes(value)?));
     }
-    Entry::new(text(id)?, fields).map(Some)
+    let id = text(id)?;
+    let position = parse_id(&id)?;
+    Ok(Some(Entry::new(id, position, fields)))
 }
 
 /// Parses the reply of `read_keys.lua` for `ids`.

@@ -8,10 +8,10 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use rsc_consumer_core::Entry;
 use rsc_protocol::GroupKey;
 
 use super::context::Context;
-use super::entries::Entry;
 
 const WINDOW: Duration = Duration::from_secs(60);
 /// The lines per event and window that are logged whatever their error.
@@ -288,7 +288,7 @@ mod tests {
     fn key_is_shortened_text() {
         let printable = |key: &[u8]| {
             let fields = vec![(envelope::KEY.as_bytes().to_vec(), key.to_vec())];
-            printable_key(&Entry::new("1-1".to_owned(), fields).unwrap()).unwrap()
+            printable_key(&Entry::new("1-1".to_owned(), "1-1".parse().unwrap(), fields)).unwrap()
         };
         assert_eq!(printable(b"a\xff"), "a\u{fffd}");
         let longest = "\u{1f600}".repeat(MAX_KEY_LENGTH);

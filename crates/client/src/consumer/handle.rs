@@ -6,6 +6,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use rsc_consumer_core::{BatchLimits, Callback, ConsumerCore, Phase, SessionEnd, SessionStatus};
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::{FencingToken, Status};
 use rsc_redis::IoRuntime;
@@ -14,7 +15,6 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::context::Context;
-use super::core::{BatchLimits, Callback, ConsumerCore, Phase, SessionEnd, SessionStatus};
 use super::health::{self, Health, MemberHealth};
 use super::io::connections::ConsumerConnections;
 use super::runtime;

@@ -6,13 +6,13 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use rsc_consumer_core::{Phase, SessionStatus};
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::lag::ENTRIES_READ_LUA;
 use rsc_protocol::pluralize;
 use rsc_redis::{CommandError, RedisClientError};
 
 use super::context::Context;
-use super::core::{Phase, SessionStatus};
 use super::entries;
 use super::runtime::member::Member;
 use crate::transport::redis::describe_error;
@@ -233,19 +233,20 @@ fn shard(
     let stalled_after = context.options.core.stalled_after;
     let fence_damage = driver.session(session.id).and_then(|shard| shard.fence_damage.lock().clone());
     let (lag, last_error) = match lag {
-        Ok(lag) => (lag, fence_damage.or_else(|| session.unconfirmed.clone().map(RedisClientError::from))),
+        Ok(lag) => {
+            (lag, fence_damage.or_else(|| session.unconfirmed.as_ref()?.cause.downcast_ref().cloned()))
+        }
         Err(error) => (None, Some(error)),
     };
     let now = context.clock.now();
     let since_read = now.saturating_sub(session.read_at);
     let since_handled = now.saturating_sub(session.progress.handled_at);
     let oldest_failure = driver.inspect(|core| core.oldest_failure(session.id));
-    let lasting_failure =
-        oldest_failure.filter(|failed| failed.failure.failing_time.at(now) >= stalled_after);
+    let lasting_failure = oldest_failure.filter(|failed| failed.failing_for(now) >= stalled_after);
     let failing = lasting_failure.map(|failed| FailingMessage {
         id: failed.id.to_string(),
         deliveries: failed.attempts,
-        error: failed.failure.error.to_string(),
+        error: failed.error().to_owned(),
     });
     ShardHealth {
         stream_key: shard_key(context.group.stream_prefix(), session.shard),

@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use rsc_consumer_core::{Lease, Membership, Request};
 use rsc_protocol::FencingToken;
 use rsc_protocol::monitoring::EntryId;
 use tokio::sync::watch;
 
-use super::core::{Lease, Membership, Request};
 use crate::clock::{Clock, MAX_DURATION};
 
 /// The member's lease, which covers all of its shards.

@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use futures_util::future::BoxFuture;
+use rsc_consumer_core::Entry;
 use rsc_protocol::{FencingToken, Timestamp, envelope};
 use serde::de::DeserializeOwned;
 use thiserror::Error;
 
-use super::entries::Entry;
 use super::lease::ShardLease;
 use crate::clock::{MAX_DURATION, system_time};
 
@@ -282,12 +282,6 @@ impl Message {
     #[must_use]
     pub fn lease_remaining(&self) -> Duration {
         self.lease.remaining(self.entry.position)
-    }
-
-    /// Returns how long the consumer may go without an answered heartbeat before it times out.
-    #[must_use]
-    pub fn lease_duration(&self) -> Duration {
-        self.lease.member.duration()
     }
 
     /// Waits until this consumer may no longer process the message.

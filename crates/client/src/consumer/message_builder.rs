@@ -3,13 +3,12 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use rsc_consumer_core::{Entry, Field, Lease, Phase};
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::{FencingToken, envelope};
 use serde::Serialize;
 
-use super::core::{Lease, Phase};
-use super::entries::{Entry, Field};
 use super::lease::{MemberLease, ShardLease};
 use super::message::Message;
 use crate::clock::wall_millis;
@@ -148,7 +147,7 @@ impl MessageBuilder {
         let id = self.id.unwrap_or_else(unique_id);
         Message {
             lease: Arc::new(lease),
-            entry: Arc::new(Entry::from_parts(id.to_string(), id, self.fields)),
+            entry: Arc::new(Entry::new(id.to_string(), id, self.fields)),
             fencing_token: self.fencing_token,
             delivery_count: self.delivery_count,
             last_error: self.last_error,
@@ -179,7 +178,6 @@ mod tests {
         assert_eq!(message.delivery_count(), 1);
         assert_eq!(message.fencing_token(), Some(FencingToken(1)));
         assert!(message.is_current());
-        assert!(message.lease_remaining() <= message.lease_duration());
         assert!(message.lost().now_or_never().is_none());
         assert_ne!(message.id(), builder.build().id());
     }

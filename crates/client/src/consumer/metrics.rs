@@ -3,9 +3,8 @@
 use std::time::Duration;
 
 use metrics::{Counter, Gauge, Histogram, Label, counter, gauge, histogram};
+use rsc_consumer_core::HandlerOutcome;
 use rsc_protocol::GroupKey;
-
-use super::core::HandlerOutcome;
 
 /// The metrics of one consumer.
 ///

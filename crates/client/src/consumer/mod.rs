@@ -46,14 +46,12 @@ macro_rules! log {
     };
 }
 
-// From the bottom up: `entries` is data; `core` makes every decision, without I/O; `options`, `lease`,
+// `rsc-consumer-core` makes every decision. From the bottom up: `entries` parses replies; `options`, `lease`,
 // `message`, `metrics` and `context` are what the runtime shares; `incarnation` identifies this run;
 // `failure_log` limits the log; `permissions` and `io` talk to Redis; `runtime` drives the core; `health`,
 // `handle`, `builder` and `message_builder` are the API.
 mod builder;
 mod context;
-#[doc(hidden)]
-pub mod core;
 mod entries;
 mod failure_log;
 mod handle;
@@ -69,9 +67,10 @@ mod options;
 mod permissions;
 mod runtime;
 
-pub use self::builder::{ConsumerBuilder, DEFAULT_CONCURRENCY};
 #[doc(inline)]
-pub use self::core::Order;
+pub use rsc_consumer_core::Order;
+
+pub use self::builder::{ConsumerBuilder, DEFAULT_CONCURRENCY};
 pub use self::handle::{Consumer, MemberRejected, Receiver, Shard, StopReport};
 pub use self::health::{FailingMessage, Health, MemberHealth, ShardHealth};
 pub use self::message::{BoxError, Declined, DecodeError, Message, Permanent};

@@ -1,6 +1,7 @@
 //! Consumer options.
 
-use super::core::Settings;
+use rsc_consumer_core::Settings;
+
 use crate::clock::MAX_DURATION;
 
 /// The command used to acknowledge messages.

@@ -7,13 +7,9 @@
 //! This module is public for the simulation and is not a stable API.
 
 mod consumer;
-mod jitter;
 mod producer;
 
-pub use consumer::{
-    Action, Admission, ConsumerState, Event, Identity, Settings, ShardState, Termination, Watermarks,
-};
-pub(crate) use jitter::Jitter;
+pub use consumer::{Action, ConsumerState, Event, Identity, Settings, ShardState, Termination};
 pub(crate) use producer::MAX_BATCH_BYTES;
 pub use producer::{
     Batch, BatchOutcome, ProducerAction, ProducerEvent, ProducerSettings, ProducerState, RouteError,

@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
-use rsc_client::state::{
-    Action, Admission, ConsumerState, Event, Identity, Settings, ShardState, Termination,
-};
+use rsc_client::state::{Action, ConsumerState, Event, Identity, Settings, ShardState, Termination};
+use rsc_consumer_core::Admission;
 use rsc_protocol::hash::key_hash;
 use rsc_protocol::ordering::{HeldKey, KeyWatermark};
 use rsc_protocol::{

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use rsc_client::consumer::core::{Order, Outcome, Phase, Request, SessionId};
+use rsc_consumer_core::{Order, Outcome, Phase, Request, SessionId};
 use rsc_group_core::{Group, Termination};
 use rsc_protocol::key_requests::{BacklogRequest, Disposal};
 

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use rsc_client::consumer::core::Order;
-use rsc_client::consumer::core::mutants::Mutant as ConsumerMutant;
+use rsc_consumer_core::Order;
+use rsc_consumer_core::mutants::Mutant as ConsumerMutant;
 use rsc_group_core::ScanLimits;
 use rsc_group_core::mutants::Mutant as CoreMutant;
 use rsc_protocol::mutants::Mutant as ProtocolMutant;
@@ -117,13 +117,11 @@ impl StreamMutant {
     /// Switches this mutant of the production code on for the current thread, and all others off.
     pub(crate) fn activate(mutant: Option<StreamMutant>) {
         rsc_group_core::mutants::activate(None);
-        rsc_client::consumer::core::mutants::activate(None);
+        rsc_consumer_core::mutants::activate(None);
         rsc_protocol::mutants::activate(None);
         match mutant {
             Some(StreamMutant::Core(mutant)) => rsc_group_core::mutants::activate(Some(mutant)),
-            Some(StreamMutant::Consumer(mutant)) => {
-                rsc_client::consumer::core::mutants::activate(Some(mutant))
-            }
+            Some(StreamMutant::Consumer(mutant)) => rsc_consumer_core::mutants::activate(Some(mutant)),
             Some(StreamMutant::Protocol(mutant)) => rsc_protocol::mutants::activate(Some(mutant)),
             Some(StreamMutant::Model(_)) | None => {}
         }

@@ -4,14 +4,13 @@
 
 use std::rc::Rc;
 
-use rsc_client::consumer::core::{
+use rsc_consumer_core::{
     Answer, Entry, KeyPages, OwnerCheck, OwnerStep, PendingEntry, ReadCheck, RecordUpdate, Reply, Request,
-    StoredAttempts, WaitEnd,
+    RequestError, RequestErrorKind, StoredAttempts, WaitEnd,
 };
 use rsc_protocol::envelope;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::retained::{ExpiredRecord, Record, RetainedKeys};
-use rsc_redis::{CommandError, ServerError, SettingNameStyle};
 
 use super::fences::entry_id;
 use super::streams::{ConsumerGroup, Pending, Streams};
@@ -99,7 +98,7 @@ impl Streams {
         let key = self.partition_keys.get(&id).map(|key| (envelope::KEY.into(), key.clone()));
         let epoch =
             self.stamps.get(&id).map(|epoch| (envelope::EPOCH.into(), epoch.to_string().into_bytes()));
-        Entry::from_parts(format!("{id}-0"), entry_id(id), key.into_iter().chain(epoch).collect())
+        Entry::new(format!("{id}-0"), entry_id(id), key.into_iter().chain(epoch).collect())
     }
 
     /// Returns what `read_keys.lua` finds of a message.
@@ -109,12 +108,12 @@ impl Streams {
         Some(Entry::without_payload(entry_id(id), key.clone(), epoch.into_bytes(), key.len()))
     }
 
-    fn require_group(&self, client: &Client) -> Result<&ConsumerGroup, CommandError> {
+    fn require_group(&self, client: &Client) -> Result<&ConsumerGroup, RequestError> {
         self.group(client.shard, client.group)
             .ok_or_else(|| rejection("NOGROUP No such key or consumer group"))
     }
 
-    fn pending_rows(&self, client: &Client) -> Result<impl Iterator<Item = PendingEntry>, CommandError> {
+    fn pending_rows(&self, client: &Client) -> Result<impl Iterator<Item = PendingEntry>, RequestError> {
         Ok(self.require_group(client)?.pending.iter().map(|(id, pending)| PendingEntry {
             id: entry_id(*id),
             consumer: pending.consumer.to_string(),
@@ -138,7 +137,7 @@ impl Streams {
         &mut self,
         client: &Client,
         messages: &[(EntryId, StoredAttempts)],
-    ) -> Result<Vec<u64>, CommandError> {
+    ) -> Result<Vec<u64>, RequestError> {
         let mut claimed = Vec::new();
         for (id, stored) in messages {
             let id = id.milliseconds;
@@ -204,7 +203,7 @@ impl Streams {
         Ok(reply)
     }
 
-    fn records_mut(&mut self, client: &Client) -> Result<&mut RetainedKeys, CommandError> {
+    fn records_mut(&mut self, client: &Client) -> Result<&mut RetainedKeys, RequestError> {
         self.require_group(client)?;
         Ok(self.keys.entry(client.shard).or_default().retained.entry(client.group).or_default())
     }
@@ -246,6 +245,7 @@ impl Streams {
     }
 }
 
-fn rejection(message: &str) -> CommandError {
-    CommandError::Rejected(ServerError::parse(message.to_owned(), SettingNameStyle::default()))
+fn rejection(message: &str) -> RequestError {
+    let code = message.split(' ').next().unwrap_or_default();
+    RequestError::new(RequestErrorKind::Rejected(code.to_owned()), message)
 }

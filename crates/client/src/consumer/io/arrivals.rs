@@ -11,6 +11,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use rsc_consumer_core::WaitEnd;
 use rsc_protocol::monitoring::EntryId;
 use rsc_redis::{CommandError, ErrorDetail, RedisClient, ServerError};
 use tokio::sync::{Notify, watch};
@@ -19,7 +20,6 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::watch_limits::WatchLimits;
 use crate::consumer::context::Context;
-use crate::consumer::core::WaitEnd;
 use crate::consumer::entries;
 use crate::transport::redis::is_transient_code;
 

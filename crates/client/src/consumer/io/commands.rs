@@ -3,6 +3,9 @@
 use std::collections::BTreeMap;
 
 use ::redis::{Arg, Cmd};
+use rsc_consumer_core::{
+    DeadLetter, FIELD_OVERHEAD, OwnerCheck, OwnerStep, RecordResult, RecordUpdate, StoredAttempts,
+};
 use rsc_protocol::GroupKey;
 use rsc_protocol::envelope::{self, dead_letter};
 use rsc_protocol::key_list::page_field;
@@ -14,7 +17,6 @@ use rsc_protocol::pending::{REPORT_FIELD_PREFIX, SKIP_FIELD_PREFIX};
 use serde_json::json;
 
 use super::scripts::{self, Script};
-use crate::consumer::core::{DeadLetter, OwnerCheck, OwnerStep, RecordResult, RecordUpdate, StoredAttempts};
 use crate::consumer::entries;
 
 /// The maximum number of characters of an error that a dead letter stores.
@@ -81,7 +83,7 @@ impl Commands {
     pub(super) fn read_keys(&self, ids: &[EntryId], key_field: Option<&str>) -> Cmd {
         let mut command = ::redis::cmd("EVAL");
         command.arg(&*scripts::READ_KEYS).arg(1).arg(&self.shard).arg(self.group.consumer_group());
-        command.arg(key_field.unwrap_or_default()).arg(entries::FIELD_OVERHEAD).arg(ids);
+        command.arg(key_field.unwrap_or_default()).arg(FIELD_OVERHEAD).arg(ids);
         command
     }
 

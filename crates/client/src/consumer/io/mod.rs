@@ -1,4 +1,4 @@
-//! Executes the [core](super::core)'s requests on Redis.
+//! Executes the [core](rsc_consumer_core)'s requests on Redis.
 //!
 //! | Module | Does |
 //! | --- | --- |
@@ -22,4 +22,5 @@ pub(super) mod shard;
 mod watch_limits;
 
 pub use self::commands::Commands;
-pub use self::requests::{Connection, execute};
+pub(crate) use self::requests::is_shard_missing;
+pub use self::requests::{Connection, execute, to_request_error};

@@ -1,6 +1,7 @@
 //! Turns the core's requests into Redis commands, and their results into its replies.
 
 use ::redis::{Cmd, Value};
+use rsc_consumer_core::{OwnerStep, PendingEntry, ReadCheck, Reply, Request, RequestError, RequestErrorKind};
 use rsc_protocol::key_list::KeyPage;
 use rsc_protocol::key_requests::{KeyRequest, parse_requests};
 use rsc_protocol::keys::dead_letter_key;
@@ -10,8 +11,7 @@ use rsc_protocol::retained::RetainedKeys;
 use rsc_redis::{CommandError, ConnectionRole, KeyHint, WrongTypeError, unexpected};
 
 use super::commands::Commands;
-use crate::consumer::core::{Answer, OwnerStep, ReadCheck, Reply, Request};
-use crate::consumer::entries::{self, PendingEntry};
+use crate::consumer::entries;
 
 /// The most stored attempts that one round trip corrects.
 const MAX_ATTEMPTS_PER_ROUND_TRIP: usize = 1_024;
@@ -31,7 +31,11 @@ pub trait Connection: Sync {
 ///
 /// # Errors
 /// Returns the first failure. Also fails for any other request, which the caller has to answer itself.
-pub async fn execute(connection: &impl Connection, commands: &Commands, request: &Request) -> Answer {
+pub async fn execute(
+    connection: &impl Connection,
+    commands: &Commands,
+    request: &Request,
+) -> Result<Reply, CommandError> {
     let shard = Shard { connection, commands };
     match request {
         Request::AsOwner(check, step) => shard.as_owner(commands.as_owner(check, step), step).await,
@@ -111,6 +115,23 @@ pub async fn execute(connection: &impl Connection, commands: &Commands, request:
     }
 }
 
+/// Classifies a failure for the core. The cause is a [`RedisClientError`](rsc_redis::RedisClientError).
+#[must_use]
+pub fn to_request_error(failure: CommandError) -> RequestError {
+    let kind = match &failure {
+        CommandError::NotSent(_) => RequestErrorKind::NotSent,
+        CommandError::Rejected(error) => RequestErrorKind::Rejected(error.code.clone()),
+        CommandError::Unknown(error) if error.replication_error().is_some() => RequestErrorKind::Unconfirmed,
+        CommandError::Unknown(_) => RequestErrorKind::Unanswered,
+    };
+    RequestError::new(kind, failure.into_error())
+}
+
+/// See [`RequestError::is_shard_missing`].
+pub(crate) fn is_shard_missing(failure: &CommandError) -> bool {
+    to_request_error(failure.clone()).is_shard_missing()
+}
+
 struct Shard<'a, C> {
     connection: &'a C,
     commands: &'a Commands,
@@ -128,7 +149,7 @@ impl<C: Connection> Shard<'_, C> {
         only_reply(self.pipeline(ConnectionRole::Default, std::slice::from_ref(command)).await)
     }
 
-    async fn as_owner(&self, script: Cmd, step: &OwnerStep) -> Answer {
+    async fn as_owner(&self, script: Cmd, step: &OwnerStep) -> Result<Reply, CommandError> {
         match (self.send(&script).await, step) {
             (Ok(Value::BulkString(value)), _) => Ok(Reply::OtherOwner(value)),
             (Ok(reply), OwnerStep::TakeOver | OwnerStep::PollRecords(_)) => match reply.as_sequence() {
@@ -153,7 +174,7 @@ impl<C: Connection> Shard<'_, C> {
         }
     }
 
-    async fn read(&self, count: usize, known_up_to: EntryId) -> Answer {
+    async fn read(&self, count: usize, known_up_to: EntryId) -> Result<Reply, CommandError> {
         let commands = self.commands;
         let pipeline =
             [commands.read(count, ">"), commands.first_pending_after(known_up_to), commands.owner()];
@@ -164,10 +185,10 @@ impl<C: Connection> Shard<'_, C> {
         let check = parse_pending(reply()).and_then(|rows| {
             Ok(ReadCheck { first_pending: rows.first().map(|row| row.id), owner: parse_owner(reply())? })
         });
-        Ok(Reply::Read { entries, check })
+        Ok(Reply::Read { entries, check: check.map_err(to_request_error) })
     }
 
-    async fn find_deleted(&self, ids: &[EntryId]) -> Answer {
+    async fn find_deleted(&self, ids: &[EntryId]) -> Result<Reply, CommandError> {
         let queries: Vec<Cmd> = ids.iter().map(|id| self.commands.message(*id)).collect();
         let mut deleted = Vec::new();
         for (id, found) in ids.iter().zip(self.pipeline(ConnectionRole::Bulk, &queries).await) {
@@ -177,7 +198,7 @@ impl<C: Connection> Shard<'_, C> {
         Ok(Reply::Ids(deleted))
     }
 
-    async fn read_requests(&self, ended: &[KeyRequest]) -> Answer {
+    async fn read_requests(&self, ended: &[KeyRequest]) -> Result<Reply, CommandError> {
         let commands = self.commands;
         if !ended.is_empty() {
             self.send(&commands.drop_requests(ended)).await?;
@@ -199,7 +220,7 @@ impl<C: Connection> Shard<'_, C> {
     }
 }
 
-fn parse_used_memory(info: &str) -> Answer {
+fn parse_used_memory(info: &str) -> Result<Reply, CommandError> {
     let figure = |name: &str| {
         info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')?.parse::<u64>().ok())
     };
@@ -208,7 +229,7 @@ fn parse_used_memory(info: &str) -> Answer {
     Ok(Reply::UsedMemory(used.saturating_sub(figure("mem_not_counted_for_evict").unwrap_or(0))))
 }
 
-fn parse_key_list(reply: &Value) -> Answer {
+fn parse_key_list(reply: &Value) -> Result<Reply, CommandError> {
     let parse_page = |pair: &[Value]| match pair {
         [Value::Int(number), Value::BulkString(json)] => {
             Some((u8::try_from(*number).ok()?, KeyPage::decode(json)))

@@ -6,15 +6,15 @@ use std::time::Duration;
 
 use ::redis::{Cmd, Value};
 use parking_lot::Mutex;
+use rsc_consumer_core::{Answer, OwnerStep, Reply, Request, RequestErrorKind};
 use rsc_protocol::backoff::Backoff;
 use rsc_protocol::keys::dead_letter_key;
 use rsc_redis::{CommandError, ConnectionRole, RedisClientError};
 use tokio::sync::Notify;
 
 use super::arrivals::Subscription;
-use super::requests::{self, Connection, only_reply};
+use super::requests::{self, Connection, only_reply, to_request_error};
 use crate::consumer::context::Context;
-use crate::consumer::core::{Answer, OwnerStep, Reply, Request, is_shard_missing};
 use crate::consumer::lease::ShardLease;
 use crate::consumer::{entries, permissions};
 use crate::transport::permissions::immediate_wait;
@@ -68,7 +68,7 @@ impl ShardIo {
 
     /// Executes a request, and notes for the watchdog and the health report how Redis has fared.
     pub(crate) async fn execute(&self, request: &Request, arrivals: Option<&Subscription>) -> Answer {
-        let answer = self.send(request, arrivals).await;
+        let answer = self.send(request, arrivals).await.map_err(to_request_error);
         if matches!(
             request,
             Request::Claim(_) | Request::StoreAttempts(_) | Request::AsOwner(_, OwnerStep::PollRecords(_))
@@ -82,7 +82,7 @@ impl ShardIo {
                 Request::Read { .. } | Request::Claim(_) | Request::ReadKeys { .. } | Request::ReadEpoch,
             ) => activity.record_success(),
             (Ok(_), Request::AsOwner(_, OwnerStep::PollRecords(_))) => activity.record_success(),
-            (Err(failure), _) if !is_shard_missing(failure) => activity.record_failure(),
+            (Err(failure), _) if !failure.is_shard_missing() => activity.record_failure(),
             (Err(_), _) => {
                 // Waits for messages succeed even if Redis has lost every shard, so silence would not alert
                 // the watchdog. One failure makes it probe the other shards.
@@ -96,15 +96,17 @@ impl ShardIo {
         match (&answer, request) {
             (Ok(_), Request::Read { .. }) => self.is_missing.store(false, Ordering::Relaxed),
             (Ok(_), Request::AsOwner(..)) => *self.fence_damage.lock() = None,
-            (Err(CommandError::NotSent(damage @ RedisClientError::WrongType(_))), Request::AsOwner(..)) => {
-                *self.fence_damage.lock() = Some(damage.clone());
+            (Err(failure), Request::AsOwner(..)) if failure.kind == RequestErrorKind::NotSent => {
+                if let Some(damage @ RedisClientError::WrongType(_)) = failure.cause.downcast_ref() {
+                    *self.fence_damage.lock() = Some(damage.clone());
+                }
             }
             _ => {}
         }
         answer
     }
 
-    async fn send(&self, request: &Request, arrivals: Option<&Subscription>) -> Answer {
+    async fn send(&self, request: &Request, arrivals: Option<&Subscription>) -> Result<Reply, CommandError> {
         let context = &self.context;
         // A wait for a message sends nothing, and can last for hours.
         let _slot = match request {

@@ -5,6 +5,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use rsc_consumer_core::{CallId, Callback, Event, Request, RequestId, SessionId};
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::sync::oneshot;
 use tokio::task::{AbortHandle, JoinSet};
@@ -12,7 +13,6 @@ use tokio::time::{Instant, Sleep, sleep};
 
 use super::callbacks::{Interrupted, run_isolated};
 use super::member::Member;
-use crate::consumer::core::{CallId, Callback, Event, Request, RequestId, SessionId};
 use crate::consumer::io::arrivals::Subscription;
 use crate::consumer::io::shard::ShardIo;
 

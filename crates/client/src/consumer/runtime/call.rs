@@ -7,13 +7,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
 use parking_lot::Mutex;
+use rsc_consumer_core::{BatchLimits, CallId, CallKind, Cancellation, Event, Outcome};
 use smallvec::SmallVec;
 use tokio::sync::Notify;
 
 use super::callbacks::Interrupted;
 use super::delivery::{self, Delivery};
 use super::driver::Driver;
-use crate::consumer::core::{BatchLimits, CallId, CallKind, Cancellation, Event, Outcome};
 use crate::consumer::message::{BoxError, Message};
 
 /// The messages of one call. Dropping it counts as a failure of each.

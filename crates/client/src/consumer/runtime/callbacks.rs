@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use rsc_consumer_core::{Callback, Cancellation};
 use thiserror::Error;
 use tokio::sync::Notify;
 
 use super::call::Call;
-use crate::consumer::core::{Callback, Cancellation};
 use crate::consumer::lease::ShardLease;
 use crate::consumer::message::{BoxError, chain};
 

@@ -5,12 +5,12 @@ use std::ops::Deref;
 use std::pin::pin;
 use std::sync::Arc;
 
+use rsc_consumer_core::{BatchLimits, CallId, CallKind, Event, FailureKind, Outcome, Ticket};
 use smallvec::SmallVec;
 use thiserror::Error;
 
 use super::callbacks::{Interrupted, error_chain};
 use super::driver::{Driver, Handout};
-use crate::consumer::core::{BatchLimits, CallId, CallKind, Event, FailureKind, Outcome, Ticket};
 use crate::consumer::message::{BoxError, Declined, DecodeError, Message, Permanent};
 
 /// A received message, which dereferences to [`Message`].

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use foldhash::HashMap;
 use parking_lot::Mutex;
+use rsc_consumer_core::{Action, CallId, CallKind, ConsumerCore, Delivered, Event, Membership, SessionId};
 use rsc_protocol::keys::shard_key;
 use smallvec::SmallVec;
 use tokio::sync::mpsc::UnboundedSender;
@@ -19,9 +20,6 @@ use super::member::Command;
 use super::notices;
 use super::process::SharedProcess;
 use crate::consumer::context::Context;
-use crate::consumer::core::{
-    Action, CallId, CallKind, ConsumerCore, Delivered, Event, Membership, SessionId,
-};
 use crate::consumer::io::shard::ShardIo;
 use crate::consumer::lease::ShardLease;
 use crate::consumer::message::Message;

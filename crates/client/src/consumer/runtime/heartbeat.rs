@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Fuse};
+use rsc_consumer_core::{self as core, ConsumerCore, Membership, Phase, SessionStatus};
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::{
     CapacityReport, HeartbeatEpoch, HeartbeatRequest, HeartbeatResponse, ShardProgress, ShardRef, Status,
@@ -19,7 +20,6 @@ use super::member::{Command, Member};
 use super::will;
 use crate::clock::wall_millis;
 use crate::consumer::context::Context;
-use crate::consumer::core::{self, ConsumerCore, Membership, Phase, SessionStatus};
 use crate::consumer::incarnation::Incarnation;
 use crate::error::RequestError;
 use crate::state::{Action, ConsumerState, Event, Identity, Settings, ShardState, Termination};

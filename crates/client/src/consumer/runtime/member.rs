@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use rsc_consumer_core::{ConsumerCore, Event, Obstacle, SessionStatus};
 use tokio::sync::watch;
 
 use super::callbacks::RebalanceListener;
 use super::driver::Driver;
 use crate::consumer::context::Context;
-use crate::consumer::core::{ConsumerCore, Event, Obstacle, SessionStatus};
 use crate::error::RequestError;
 use crate::state::Termination;
 use crate::transport::coordinator::CoordinatorClient;

@@ -1,10 +1,12 @@
 //! Logs and counts the core's notices.
 
+use rsc_consumer_core::{
+    Consequence, FailedAttempt, FailedRequest, Notice, RequestError, RequestErrorKind, Work,
+};
 use rsc_protocol::keys::{dead_letter_key, shard_key};
-use rsc_redis::{CommandError, KeyHint, RedisClientError, WrongTypeError};
+use rsc_redis::{KeyHint, RedisClientError, WrongTypeError};
 
 use crate::consumer::context::Context;
-use crate::consumer::core::{Consequence, FailedAttempt, FailedRequest, Notice, Work, is_shard_missing};
 use crate::consumer::failure_log::{self, Event, Line, printable_key};
 
 pub(super) fn report(context: &Context, shard: u32, notice: Notice) {
@@ -130,14 +132,14 @@ fn log_failed_request(context: &Context, shard: &str, request: FailedRequest) {
     if matches!(work, Work::Read | Work::Fetch) {
         context.metrics.read_failed();
     }
-    let is_missing = is_shard_missing(&failure);
-    let lacks_group = matches!(&failure, CommandError::Rejected(error) if error.code == "NOGROUP");
-    let error = match (&work, failure) {
-        (Work::DeadLetter(_), failure) => name_dead_letter_key(context, failure).to_string(),
-        (Work::UpdateRecords, failure) => failure.into_error().to_string(),
+    let is_missing = failure.is_shard_missing();
+    let lacks_group = failure.code() == Some("NOGROUP");
+    let error = match (&work, &failure.kind) {
+        (Work::DeadLetter(_), _) => describe_dead_letter_failure(context, &failure),
+        (Work::UpdateRecords, _) => failure.to_string(),
         // Redis is not to blame for a command that an expired lease has blocked.
-        (_, CommandError::NotSent(_)) if has_lease_expired => "the consumer timed out".to_owned(),
-        (_, failure) => failure.into_error().to_string(),
+        (_, RequestErrorKind::NotSent) if has_lease_expired => "the consumer timed out".to_owned(),
+        _ => failure.to_string(),
     };
     match work {
         Work::DeadLetter(entry) => {
@@ -162,13 +164,14 @@ fn log_failed_request(context: &Context, shard: &str, request: FailedRequest) {
 }
 
 /// Adds the key of the dead letters to the error, because Redis does not name it.
-fn name_dead_letter_key(context: &Context, failure: CommandError) -> RedisClientError {
+fn describe_dead_letter_failure(context: &Context, failure: &RequestError) -> String {
     let key = dead_letter_key(&context.group);
-    match failure {
-        CommandError::Rejected(error) if error.code == "WRONGTYPE" => {
+    match failure.cause.downcast_ref().and_then(RedisClientError::server_error) {
+        Some(error) if error.code == "WRONGTYPE" => {
             WrongTypeError { key, found: None, expected: "a stream for dead letters", hint: KeyHint::Rename }
-                .into()
+                .to_string()
         }
-        failure => failure.with_key(&key).into_error(),
+        Some(error) => error.clone().with_key(&key).into_error().to_string(),
+        None => failure.to_string(),
     }
 }

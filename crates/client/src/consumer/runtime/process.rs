@@ -4,11 +4,11 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use rsc_consumer_core::{ConsumerId, Process};
 use tokio::sync::mpsc::UnboundedSender;
 
 use super::background::Job;
 use crate::clock::Clock;
-use crate::consumer::core::{ConsumerId, Process};
 
 /// With its process ID, because a forked child has none of its parent's consumers.
 static CURRENT: Mutex<Option<(u32, Arc<SharedProcess>)>> = Mutex::new(None);

@@ -13,7 +13,7 @@ use tokio::time::sleep;
 
 use super::member::{Command, Member};
 use crate::consumer::context::Context;
-use crate::consumer::core::is_shard_missing;
+use crate::consumer::io::is_shard_missing;
 use crate::consumer::{entries, permissions};
 use crate::error::create_command;
 use crate::transport::coordinator::CoordinatorClient;

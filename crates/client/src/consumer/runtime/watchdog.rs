@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::{join, select_ok};
+use rsc_consumer_core::{ConsumerCore, StoredAttempts};
 use rsc_protocol::monitoring::EntryId;
 use rsc_redis::{CommandError, ConnectionRole, ErrorDetail, RedisClientError, ServerError};
 use tokio::time::{sleep, timeout};
@@ -17,7 +18,7 @@ use tokio::time::{sleep, timeout};
 use super::member::{Command, Member};
 use super::startup;
 use crate::consumer::context::Context;
-use crate::consumer::core::{ConsumerCore, StoredAttempts, is_shard_missing};
+use crate::consumer::io::is_shard_missing;
 use crate::consumer::permissions;
 use crate::error::OtherDeployment;
 use crate::transport::coordinator::RoutingResponse;
@@ -88,7 +89,7 @@ async fn update_gauges(member: &Member) {
         for session in member.sessions() {
             parked += session.parked;
             if let Some(failed) = member.driver.inspect(|core| core.oldest_failure(session.id)) {
-                failing_for = failing_for.max(failed.failure.failing_time.at(now));
+                failing_for = failing_for.max(failed.failing_for(now));
             }
         }
         context.metrics.buffer(member.driver.inspect(ConsumerCore::buffered_bytes), parked, failing_for);

@@ -10,11 +10,11 @@ mod lease;
 mod long_poll;
 mod requests;
 mod shards;
-mod watermarks;
 
 use std::time::Duration;
 
-use rsc_protocol::backoff::Backoff;
+use rsc_consumer_core::{ASSUMED_LEASE, Watermarks};
+use rsc_protocol::backoff::{Backoff, Jitter};
 use rsc_protocol::{
     AssignedShard, CapacityReport, HeartbeatEpoch, HeartbeatRequest, HeartbeatResponse, MetadataVersion,
     PROTOCOL_VERSION, Status,
@@ -25,8 +25,6 @@ use self::long_poll::LongPoll;
 use self::requests::{InFlight, RequestTracker};
 pub use self::shards::ShardState;
 use self::shards::{Changes, Shards};
-pub use self::watermarks::{Admission, Watermarks};
-use super::jitter::Jitter;
 
 /// The identity that a member sends in its heartbeats.
 #[derive(Clone, Debug)]
@@ -66,7 +64,7 @@ impl Default for Settings {
             heartbeat_interval: Duration::from_secs(3),
             request_timeout: Duration::from_secs(2),
             retry_backoff: Duration::from_millis(500),
-            assumed_lease: Duration::from_millis(13_500),
+            assumed_lease: ASSUMED_LEASE,
             max_wait: Duration::MAX,
             rebalance_timeout: None,
         }

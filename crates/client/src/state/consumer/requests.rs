@@ -3,9 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use rsc_consumer_core::Watermarks;
 use rsc_protocol::HeartbeatEpoch;
-
-use super::Watermarks;
 
 /// A heartbeat awaiting its response.
 #[derive(Clone, Debug)]

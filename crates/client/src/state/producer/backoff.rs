@@ -2,9 +2,7 @@
 
 use std::time::Duration;
 
-use rsc_protocol::backoff::Backoff;
-
-use crate::state::jitter::Jitter;
+use rsc_protocol::backoff::{Backoff, Jitter};
 
 /// Schedules the retries of routing requests.
 #[derive(Clone, Debug)]

@@ -7,12 +7,11 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use rsc_protocol::backoff::Backoff;
+use rsc_protocol::backoff::{Backoff, Jitter};
 use rsc_protocol::hash::shard_of;
 use rsc_protocol::ordering::ShardLayout;
 
 use super::{Batch, BatchOutcome, ProducerAction, RouteError, Submission};
-use crate::state::jitter::Jitter;
 
 /// Limits how long one batch blocks Redis.
 const MAX_BATCH_MESSAGES: usize = 1_000;

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use redis::{Cmd, Value};
-use rsc_client::consumer::core::{
+use rsc_client::consumer::io::{Commands, Connection, execute, to_request_error};
+use rsc_consumer_core::{
     Answer, DeadLetter, Entry, OwnerCheck, OwnerStep, RecordResult, RecordUpdate, Reply, Request,
-    StoredAttempts,
+    RequestError, RequestErrorKind, StoredAttempts,
 };
-use rsc_client::consumer::io::{Commands, Connection, execute};
 use rsc_protocol::GroupKey;
 use rsc_protocol::key_requests::KeyRequest;
 use rsc_protocol::keys::{dead_letter_key, fence_key};
@@ -67,7 +67,7 @@ impl Pair<'_> {
         let commands = Commands::new(&self.group_key(client), 0, &client.name, false);
         (
             describe(self.model.answer(client, request)),
-            describe(execute(self.connection, &commands, request).await),
+            describe(execute(self.connection, &commands, request).await.map_err(to_request_error)),
         )
     }
 
@@ -223,7 +223,7 @@ fn describe(answer: Answer) -> String {
             format!("pending {rows:?}")
         }
         Ok(reply) => format!("{reply:?}"),
-        Err(CommandError::Rejected(error)) => format!("rejected with {}", error.code),
+        Err(RequestError { kind: RequestErrorKind::Rejected(code), .. }) => format!("rejected with {code}"),
         Err(failure) => format!("{failure:?}"),
     }
 }

@@ -1,6 +1,6 @@
 //! Passes events to a consumer's core, and executes its actions.
 
-use rsc_client::consumer::core::{Action, CallId, ConsumerId, Delivered, Event, Notice};
+use rsc_consumer_core::{Action, CallId, ConsumerId, Delivered, Event, Notice};
 
 use super::connection::Awaited;
 use super::membership::Command;

@@ -5,9 +5,8 @@
 
 use std::rc::Rc;
 
-use rsc_client::consumer::core::{Answer, Event, Reply, Request, RequestId, WaitEnd};
+use rsc_consumer_core::{Answer, Event, Reply, Request, RequestError, RequestErrorKind, RequestId, WaitEnd};
 use rsc_protocol::monitoring::EntryId;
-use rsc_redis::{CommandError, ErrorDetail};
 
 use super::ConsumerEvent;
 use crate::common::clock::to_millis;
@@ -59,7 +58,7 @@ impl StreamWorld {
             _ => {}
         }
         if request.send_deadline(&session.lease, member_expiry).is_some_and(|deadline| now >= deadline) {
-            return self.fail_request(consumer, id, 0, CommandError::NotSent);
+            return self.fail_request(consumer, id, 0, RequestErrorKind::NotSent);
         }
         self.transmit(Arrival { consumer, shard, id, request, reply_delay: None });
     }
@@ -70,7 +69,7 @@ impl StreamWorld {
         let outage = self.process_of(consumer).offline_until - self.now;
         if outage > 0 && self.rng.chance(0.7) {
             let delay = self.rng.between(0, timeout);
-            return self.fail_request(consumer, id, delay, CommandError::NotSent);
+            return self.fail_request(consumer, id, delay, RequestErrorKind::NotSent);
         }
         // The kernel retransmits what was sent during an outage.
         let request_delay = self.packet_delay(timeout).map(|delay| delay + outage.max(0));
@@ -79,7 +78,7 @@ impl StreamWorld {
         if is_in_time {
             arrival.reply_delay = reply_delay;
         } else {
-            self.fail_request(consumer, id, timeout, CommandError::Unknown);
+            self.fail_request(consumer, id, timeout, RequestErrorKind::Unanswered);
         }
         if let Some(delay) = request_delay {
             self.schedule(self.now + delay, world::Event::Arrival(arrival));
@@ -118,14 +117,8 @@ impl StreamWorld {
         self.interrupt_watchers(|owner, _| owner == process, self.params.timing.lease / 2);
     }
 
-    fn fail_request(
-        &mut self,
-        consumer: usize,
-        id: RequestId,
-        delay: i64,
-        kind: fn(rsc_redis::RedisClientError) -> CommandError,
-    ) {
-        self.schedule_for(consumer, delay, ConsumerEvent::Answered(id, Err(kind(unavailable()))));
+    fn fail_request(&mut self, consumer: usize, id: RequestId, delay: i64, kind: RequestErrorKind) {
+        self.schedule_for(consumer, delay, ConsumerEvent::Answered(id, Err(network_error(kind))));
     }
 
     /// Waits until the shard has a message after `after`, or only for `poll` if it cannot be watched.
@@ -205,7 +198,7 @@ impl StreamWorld {
             && self.has_bad_network()
             && self.rng.chance(0.01)
         {
-            *check = Err(CommandError::Unknown(unavailable()));
+            *check = Err(network_error(RequestErrorKind::Unanswered));
         }
         if let Some(delay) = reply_delay {
             self.schedule_for(consumer, delay, ConsumerEvent::Answered(id, answer));
@@ -226,10 +219,10 @@ impl StreamWorld {
             }
             (_, Err(error)) => self.log(|world| {
                 let shard = world.consumers[consumer].sessions.get(&id.session).map(|session| session.shard);
-                let reason = match error {
-                    CommandError::NotSent(_) => "was not sent",
-                    CommandError::Rejected(_) => "was rejected",
-                    CommandError::Unknown(_) => "has timed out",
+                let reason = match error.kind {
+                    RequestErrorKind::NotSent => "was not sent",
+                    RequestErrorKind::Rejected(_) => "was rejected",
+                    RequestErrorKind::Unanswered | RequestErrorKind::Unconfirmed => "has timed out",
                 };
                 format!("         a request of consumer {consumer} for shard {shard:?} {reason}")
             }),
@@ -239,6 +232,6 @@ impl StreamWorld {
     }
 }
 
-fn unavailable() -> rsc_redis::RedisClientError {
-    ErrorDetail::other("the simulated network has failed").unavailable()
+fn network_error(kind: RequestErrorKind) -> RequestError {
+    RequestError::new(kind, "the simulated network has failed")
 }

@@ -2,9 +2,7 @@
 
 use std::time::Duration;
 
-use rsc_client::consumer::core::{
-    CallId, Cancellation, Delivered, Event, FailureKind, Outcome, SessionId, Ticket,
-};
+use rsc_consumer_core::{CallId, Cancellation, Delivered, Event, FailureKind, Outcome, SessionId, Ticket};
 
 use super::ConsumerEvent;
 use super::options::HandlerKind;

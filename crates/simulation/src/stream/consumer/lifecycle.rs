@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use rsc_client::consumer::core::{self, ConsumerCore, Event};
+use rsc_consumer_core::{self as core, ConsumerCore, Event};
 
 use super::handlers::Workers;
 use super::membership::{Command, Member, Suspension};

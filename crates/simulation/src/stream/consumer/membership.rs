@@ -2,10 +2,8 @@
 
 use std::time::Duration;
 
-use rsc_client::consumer::core::{self, Membership, Obstacle};
-use rsc_client::state::{
-    Action, ConsumerState, Event, Identity, Settings, ShardState, Termination, Watermarks,
-};
+use rsc_client::state::{Action, ConsumerState, Event, Identity, Settings, ShardState, Termination};
+use rsc_consumer_core::{self as core, Membership, Obstacle, Watermarks};
 use rsc_protocol::ordering::HeldKey;
 use rsc_protocol::{CapacityReport, HeartbeatEpoch, HeartbeatRequest, HeartbeatResponse, Status};
 

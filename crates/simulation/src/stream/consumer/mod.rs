@@ -19,8 +19,8 @@ mod options;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use rsc_client::consumer::core::{
-    self, Answer, CallId, Cancellation, ConsumerCore, Lease, Request, RequestId, SessionId,
+use rsc_consumer_core::{
+    self as core, Answer, CallId, Cancellation, ConsumerCore, Lease, Request, RequestId, SessionId,
 };
 use rsc_protocol::HeartbeatResponse;
 

@@ -1,6 +1,6 @@
 //! Draws the options of a consumer.
 
-use rsc_client::consumer::core::{BatchLimits, CallKind, Settings};
+use rsc_consumer_core::{BatchLimits, CallKind, Settings};
 
 use crate::common::clock::millis;
 use crate::stream::world::{MEMBERS, StreamWorld};

@@ -1,0 +1,284 @@
+//! Stores a message's attempts in its pending entry (protocol: "Retries").
+//!
+//! The entry has three values that `XCLAIM` can set, even while Redis is full. They disappear with the
+//! acknowledgement, so nothing needs cleaning up.
+//!
+//! | Value | Meaning |
+//! | --- | --- |
+//! | Delivery count | The attempts that have started |
+//! | Consumer name | The [`AttemptStage`] of the last one, and how the others ended |
+//! | Idle time | The part of the retry delay that has passed |
+//!
+//! `XREADGROUP` sets the count to 1 even if the message never reaches a handler. With `max_deliveries`,
+//! that 1 counts for nothing and every attempt is stored. Otherwise it stands for the first attempt,
+//! which saves a healthy message a round trip.
+
+use std::fmt;
+use std::num::NonZeroU16;
+use std::time::Duration;
+
+use super::entry::PendingEntry;
+use super::retry::{AttemptEnd, Attempts, RetryPolicy};
+
+/// The values of a pending entry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct StoredAttempts {
+    /// The delivery count.
+    pub count: u64,
+    /// `None` for a message that is stored as `XREADGROUP` leaves it.
+    suffix: Option<Suffix>,
+    pub idle_ms: u64,
+}
+
+/// The end of a consumer name, such as `:waiting` or `:running-2-1`.
+///
+/// The numbers are the fields of [`Attempts`] with the same names, in this order. Zeros at the end are left
+/// out.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Suffix {
+    stage: AttemptStage,
+    interrupted: u16,
+    crashes: u16,
+    others_succeed_since: Option<NonZeroU16>,
+    stops: u16,
+}
+
+/// How far a message's last attempt has got.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum AttemptStage {
+    Running,
+    /// It is running in a consumer that has been asked to stop.
+    Stopping,
+    /// It has ended.
+    Waiting,
+}
+
+impl StoredAttempts {
+    /// The stored attempts of a message that was just read for the first time.
+    pub const READ: StoredAttempts = StoredAttempts { count: 1, suffix: None, idle_ms: 0 };
+
+    /// Returns the stored attempts of a message that has no running attempt.
+    pub(crate) fn waiting(attempts: &Attempts, policy: &RetryPolicy, now: Duration) -> Self {
+        if attempts.count == 0 {
+            return StoredAttempts { count: uncounted_reads(policy), ..StoredAttempts::READ };
+        }
+        let passed = policy.delay_after(attempts).saturating_sub(attempts.retry_at.saturating_sub(now));
+        StoredAttempts {
+            count: attempts.count,
+            suffix: Some(Suffix::new(attempts, AttemptStage::Waiting)),
+            idle_ms: u64::try_from(passed.as_millis()).unwrap_or(0),
+        }
+    }
+
+    /// Returns the stored attempts of a message whose next attempt is about to start.
+    pub(crate) fn running(attempts: &Attempts) -> Self {
+        StoredAttempts::started(attempts, AttemptStage::Running)
+    }
+
+    /// Returns the stored attempts of a message whose attempt is running, after a stop was requested.
+    pub(crate) fn stopping(attempts: &Attempts) -> Self {
+        StoredAttempts::started(attempts, AttemptStage::Stopping)
+    }
+
+    fn started(attempts: &Attempts, stage: AttemptStage) -> Self {
+        let suffix = Some(Suffix::new(attempts, stage));
+        StoredAttempts { count: attempts.count.saturating_add(1), suffix, idle_ms: 0 }
+    }
+
+    /// Returns the name under which the consumer `own_name` stores them.
+    pub fn consumer_name(&self, own_name: &str) -> String {
+        match self.suffix {
+            Some(suffix) => format!("{own_name}:{suffix}"),
+            None => own_name.to_owned(),
+        }
+    }
+}
+
+impl AttemptStage {
+    const ALL: [AttemptStage; 3] = [AttemptStage::Running, AttemptStage::Stopping, AttemptStage::Waiting];
+
+    fn name(self) -> &'static str {
+        match self {
+            AttemptStage::Running => "running",
+            AttemptStage::Stopping => "stopping",
+            AttemptStage::Waiting => "waiting",
+        }
+    }
+}
+
+impl Suffix {
+    fn new(attempts: &Attempts, stage: AttemptStage) -> Self {
+        let Attempts { interrupted, crashes, others_succeed_since, stops, .. } = *attempts;
+        Suffix { stage, interrupted, crashes, others_succeed_since, stops }
+    }
+
+    fn parse(consumer_name: &str) -> Option<Self> {
+        let (_, suffix) = consumer_name.rsplit_once(':')?;
+        let mut parts = suffix.split('-');
+        let stage_name = parts.next()?;
+        let mut next_number = || parts.next().unwrap_or("0").parse::<u16>().ok();
+        Some(Suffix {
+            stage: AttemptStage::ALL.into_iter().find(|stage| stage.name() == stage_name)?,
+            interrupted: next_number()?,
+            crashes: next_number()?,
+            others_succeed_since: NonZeroU16::new(next_number()?),
+            stops: next_number()?,
+        })
+    }
+}
+
+impl fmt::Display for Suffix {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(self.stage.name())?;
+        let others_succeed_since = self.others_succeed_since.map_or(0, NonZeroU16::get);
+        let numbers = [self.interrupted, self.crashes, others_succeed_since, self.stops];
+        let length = numbers.iter().rposition(|number| *number > 0).map_or(0, |last| last + 1);
+        numbers[..length].iter().try_for_each(|number| write!(formatter, "-{number}"))
+    }
+}
+
+/// Returns the attempts of a message that is pending but not in the session of the consumer `own_name`.
+///
+/// An attempt that is stored as running has ended with a crash, unless it ran in this very consumer or
+/// that consumer had been asked to stop.
+pub(crate) fn attempts_of(
+    row: &PendingEntry,
+    own_name: &str,
+    policy: &RetryPolicy,
+    now: Duration,
+) -> Attempts {
+    let (count, suffix) = match Suffix::parse(&row.consumer) {
+        Some(suffix) => (row.count, suffix),
+        // Another client's `XNACK` removes the name after a failure, and the idle time with it.
+        None if row.consumer.is_empty() => return Attempts { count: row.count, ..Attempts::default() },
+        None => (
+            row.count.saturating_sub(uncounted_reads(policy)),
+            Suffix::new(&Attempts::default(), AttemptStage::Running),
+        ),
+    };
+    if count == 0 {
+        return Attempts::default();
+    }
+    let mut attempts = Attempts {
+        count: count - u64::from(suffix.stage != AttemptStage::Waiting),
+        interrupted: suffix.interrupted,
+        crashes: suffix.crashes,
+        others_succeed_since: suffix.others_succeed_since,
+        stops: suffix.stops,
+        retry_at: Duration::ZERO,
+    };
+    if suffix.stage == AttemptStage::Waiting {
+        // The idle time is negative if the Redis clock went back.
+        let idle = Duration::from_millis(u64::try_from(row.idle).unwrap_or(0));
+        attempts.retry_at = now + policy.delay_after(&attempts).saturating_sub(idle);
+    } else if is_own(row, own_name) {
+        attempts.record(AttemptEnd::Interrupted);
+    } else if suffix.stage == AttemptStage::Stopping && !attempts.is_next_stop_a_crash() {
+        attempts.record(AttemptEnd::Stopped);
+        attempts.retry_at = now;
+    } else if mutant!(CrashCountsAsFailure) {
+        attempts.record(AttemptEnd::Failed);
+    } else {
+        attempts.record(AttemptEnd::Crashed);
+        attempts.retry_at = now + policy.delay_after(&attempts);
+    }
+    attempts
+}
+
+/// Returns whether the consumer `own_name` has written the entry.
+pub(crate) fn is_own(row: &PendingEntry, own_name: &str) -> bool {
+    row.consumer.starts_with(own_name)
+}
+
+/// Returns the delivery count of a message that is known to have had no attempt.
+fn uncounted_reads(policy: &RetryPolicy) -> u64 {
+    u64::from(policy.max_deliveries.is_some())
+}
+
+#[cfg(test)]
+mod tests {
+    use rsc_protocol::monitoring::EntryId;
+
+    use super::*;
+
+    const POLICY: RetryPolicy = RetryPolicy {
+        first_delay: Duration::from_secs(1),
+        max_delay: Duration::from_secs(30),
+        retry_for: None,
+        max_deliveries: None,
+        lease: Duration::from_secs(10),
+    };
+
+    /// Returns what the consumer `reader` finds at the time 0, a second after `a:1` stored `stored`.
+    fn read_back(stored: StoredAttempts, reader: &str, policy: &RetryPolicy) -> Attempts {
+        let consumer = stored.consumer_name("a:1");
+        let row = PendingEntry {
+            id: EntryId::MIN,
+            consumer,
+            idle: stored.idle_ms as i64 + 1_000,
+            count: stored.count,
+        };
+        attempts_of(&row, reader, policy, Duration::ZERO)
+    }
+
+    #[test]
+    fn next_owner_continues_the_delay_and_tells_a_failure_from_a_crash() {
+        let now = Duration::from_secs(100);
+        let failed = Attempts {
+            count: 5,
+            interrupted: 1,
+            retry_at: now + Duration::from_secs(6),
+            ..Attempts::default()
+        };
+        let waiting = read_back(StoredAttempts::waiting(&failed, &POLICY, now), "b:2", &POLICY);
+        assert_eq!(waiting, Attempts { retry_at: Duration::from_secs(5), ..failed });
+
+        let crashed = read_back(StoredAttempts::running(&failed), "b:2", &POLICY);
+        assert_eq!(crashed, Attempts { count: 6, interrupted: 2, crashes: 1, ..Attempts::default() });
+        assert_eq!(read_back(StoredAttempts::waiting(&crashed, &POLICY, now), "b:2", &POLICY), crashed);
+        assert_eq!(
+            read_back(StoredAttempts::running(&failed), "a:1", &POLICY),
+            Attempts { crashes: 0, ..crashed }
+        );
+    }
+
+    #[test]
+    fn second_crash_starts_a_wait_of_one_lease_that_the_next_owner_continues() {
+        let mut once = Attempts::default();
+        once.record(AttemptEnd::Crashed);
+        once.set_others_succeed(true);
+        let twice = read_back(StoredAttempts::running(&once), "b:2", &POLICY);
+        assert_eq!(twice, Attempts { count: 2, interrupted: 2, crashes: 2, retry_at: POLICY.lease, ..once });
+        let handed_off =
+            read_back(StoredAttempts::waiting(&twice, &POLICY, Duration::from_secs(3)), "c:3", &POLICY);
+        assert_eq!(handed_off, Attempts { retry_at: Duration::from_secs(6), ..twice });
+    }
+
+    #[test]
+    fn stops_leave_the_crashes_alone_until_the_tenth_in_a_row() {
+        let mut attempts = Attempts::default();
+        attempts.record(AttemptEnd::Crashed);
+        attempts.record(AttemptEnd::Crashed);
+        let mut stop = || {
+            attempts = read_back(StoredAttempts::stopping(&attempts), "b:2", &POLICY);
+            assert_eq!(attempts.failures(), 0);
+            (attempts.crashes, attempts.retry_at.as_secs())
+        };
+        assert_eq!([(); 9].map(|()| stop()), [(2, 0); 9]);
+        assert_eq!([stop(), stop()], [(3, 20), (4, 40)]);
+
+        attempts.record(AttemptEnd::Failed);
+        assert_eq!(read_back(StoredAttempts::stopping(&attempts), "b:2", &POLICY).crashes, 0);
+    }
+
+    #[test]
+    fn read_counts_as_an_attempt_only_without_a_delivery_limit() {
+        let limited = RetryPolicy { max_deliveries: Some(3), ..POLICY };
+        assert_eq!(read_back(StoredAttempts::READ, "b:2", &POLICY).count, 1);
+        assert_eq!(read_back(StoredAttempts::READ, "b:2", &limited).count, 0);
+        for policy in [POLICY, limited] {
+            let unstarted = StoredAttempts::waiting(&Attempts::default(), &policy, Duration::ZERO);
+            assert_eq!(read_back(unstarted, "b:2", &policy), Attempts::default());
+        }
+    }
+}

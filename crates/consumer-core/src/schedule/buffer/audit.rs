@@ -1,0 +1,96 @@
+//! Recounts a buffer's counters and lists from its queues. Only this module reads private fields.
+
+use std::cmp::Reverse;
+
+use rsc_protocol::monitoring::EntryId;
+
+use super::{Arrival, Buffer, QueueId};
+use crate::model::watermarks::Admission;
+use crate::schedule::fair_queue::Turn;
+use crate::schedule::key_queue::KeyQueue;
+use crate::schedule::key_state::{KeyState, Wait};
+use crate::schedule::lane::Lane;
+use crate::schedule::slot::{Pool, Slot};
+
+/// Checks a buffer whose queues are `waiting_in` the consumer's fair queues, and returns its messages.
+pub(in crate::schedule) fn check(buffer: &Buffer, waiting_in: impl Fn(Lane) -> Vec<QueueId>) -> Vec<EntryId> {
+    check_lists(buffer, waiting_in);
+    buffer.queues.values().for_each(|queue| check_queue(buffer, queue));
+    let mut loaded: Vec<&Slot> = buffer.queues.values().flat_map(|queue| &queue.slots).collect();
+    let mut parked: Vec<_> = buffer.queues.values().flat_map(|queue| &queue.parked).collect();
+    for (_, arrival) in &buffer.arrivals {
+        match arrival {
+            Arrival::Loaded(slot) => loaded.push(slot),
+            Arrival::Parked(message) => parked.push(message),
+        }
+    }
+    for pool in [Pool::ReadAhead, Pool::Window, Pool::Retry] {
+        let usage = buffer.ledger.pools[pool];
+        let windows = buffer.queues.values().filter(|queue| queue.needs_window() && queue.pool() == pool);
+        assert_eq!(usage.windows, windows.count(), "counter: windows of {pool:?}");
+        let sizes = loaded.iter().filter(|slot| slot.pool == pool).map(|slot| slot.entry.size);
+        let recount = (sizes.clone().count(), sizes.sum());
+        assert_eq!((usage.messages, usage.bytes), recount, "counter: {pool:?}");
+        assert!(
+            usage.bytes <= buffer.ledger.share || usage.messages == 1,
+            "memory: {pool:?} exceeds the share"
+        );
+    }
+    assert_eq!(buffer.bytes(), loaded.iter().map(|slot| slot.entry.size).sum::<usize>(), "counter: bytes");
+    assert_eq!(buffer.parked(), parked.len(), "counter: parked");
+    let with_parked = buffer.queues.values().filter(|queue| !queue.parked.is_empty());
+    assert_eq!(buffer.ledger.parked_queues, with_parked.clone().count(), "counter: parked_queues");
+    let lacking_memory = with_parked.filter(|queue| queue.is_fresh).count();
+    assert_eq!(buffer.queues_lacking_memory, lacking_memory, "counter: queues_lacking_memory");
+
+    loaded.iter().map(|slot| slot.entry.position).chain(parked.iter().map(|message| message.id)).collect()
+}
+
+/// Checks that each list has exactly the queues whose state says so, each once.
+fn check_lists(buffer: &Buffer, waiting_in: impl Fn(Lane) -> Vec<QueueId>) {
+    let check_list = |name: &str, mut listed: Vec<QueueId>, belongs: &dyn Fn(&KeyQueue) -> bool| {
+        let members = buffer.queues.iter().filter(|(_, queue)| belongs(queue));
+        let mut expected: Vec<QueueId> = members.map(|(queue_id, _)| *queue_id).collect();
+        expected.sort_unstable();
+        listed.sort_unstable();
+        assert_eq!(listed, expected, "list: {name}");
+    };
+    for lane in Lane::ALL {
+        let listed = match lane {
+            Lane::Fresh => buffer.fresh.iter().map(|(_, queue_id)| *queue_id).collect(),
+            Lane::Backlog | Lane::Retry => waiting_in(lane),
+        };
+        check_list("lane", listed, &|queue| queue.state().lane() == Some(lane) && !buffer.is_paused);
+    }
+    let delayed = buffer.timers.iter().map(|Reverse(timer)| timer.queue_id).collect();
+    check_list("timers", delayed, &|queue| queue.state().waits_for_time());
+    for pool in Pool::FETCHED {
+        for turn in [Turn::Fair, Turn::LeastWork] {
+            let listed = buffer.to_fetch.queues[pool].keys(turn).collect();
+            check_list("to_fetch", listed, &|queue| queue.listed_in == Some(pool));
+        }
+    }
+    let skipping = buffer.skipping.iter().map(|(_, queue_id)| *queue_id).collect();
+    check_list("skipping", skipping, &|queue| queue.state() == KeyState::Skipping);
+    for (id, queue_id) in &buffer.fresh {
+        let first = &buffer.queues[queue_id].slots[0];
+        assert!(first.entry.position == *id && !first.is_retry(), "list: {id} is not fresh");
+    }
+    assert!(buffer.arrivals.iter().map(|(_, arrival)| arrival.id()).is_sorted(), "list: arrivals");
+}
+
+/// Checks that something will move the queue on.
+fn check_queue(buffer: &Buffer, queue: &KeyQueue) {
+    let may_start = queue.admission(&buffer.gate) == Some(Admission::Start);
+    let is_parked = queue.slots.is_empty() && !queue.parked.is_empty();
+    let is_consistent = match queue.state().wait() {
+        Some(Wait::Time) => is_parked,
+        Some(Wait::Payload) => may_start && is_parked && queue.listed_in == Some(queue.pool()),
+        Some(Wait::Handler(_)) => may_start && !queue.slots.is_empty(),
+        None if queue.state().is_held() => !may_start && is_parked,
+        None if queue.state() == KeyState::Skipping => may_start && !queue.slots.is_empty(),
+        None => queue.is_handed_out(0),
+    };
+    assert!(is_consistent, "state: {queue:?}");
+    assert!(queue.parked.iter().map(|parked| parked.id).is_sorted(), "list: parked");
+}

@@ -1,0 +1,595 @@
+//! The unfinished messages of one key: first those in memory, then the parked ones.
+//!
+//! Every transition of a [`KeyState`] is in this file.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use rsc_protocol::hash::key_hash;
+use rsc_protocol::monitoring::{EntryId, FieldText};
+use rsc_protocol::pending::shorten_key;
+
+use super::batch::Batch;
+use super::fair_queue::Start;
+use super::gate::Gate;
+use super::key_state::{KeyState, LastAttempt, Wait};
+use super::lane::Lane;
+use super::ledger::Ledger;
+use super::retained_call::RetainedCall;
+use super::slot::{Disposition, FailedMessage, Failure, Parked, Pool, Slot, StoredCount};
+use crate::model::watermarks::Admission;
+
+/// A key is *busy* once its unbroken backlog has used this much handler time.
+pub(super) const BUSY_AFTER: Duration = Duration::from_millis(500);
+
+/// The end of one message's attempt.
+#[derive(Debug)]
+pub(super) struct Settlement {
+    /// The message, with the history that includes this attempt.
+    pub(super) slot: Slot,
+    pub(super) disposition: Disposition,
+    /// The message's part of its call.
+    pub(super) handler_time: Duration,
+}
+
+/// The buffer's task after [`KeyQueue::schedule`].
+#[derive(Clone, Copy, Debug)]
+pub(super) enum NextStep {
+    Nothing,
+    /// The queue is empty.
+    Remove,
+    /// The key is blocked until this time.
+    RetryAt(Duration),
+    /// The key is ready, and this is its first message.
+    Join(Lane, EntryId),
+}
+
+#[derive(Debug)]
+pub(super) struct KeyQueue {
+    state: KeyState,
+    /// The pool in whose list of queues to fetch for the buffer has put this one.
+    pub(super) listed_in: Option<Pool>,
+    /// The pool among whose [windows](super::ledger::Usage::windows) the buffer has counted this one's.
+    pub(super) counted_in: Option<Pool>,
+    /// False once the key has been blocked, held or in another lane. It lasts until the queue is empty.
+    pub(super) is_fresh: bool,
+    /// Whether no message has finished since the key was last blocked or held.
+    pub(super) has_just_waited: bool,
+    /// The handler time of the key's unbroken backlog, without that of retries.
+    pub(super) backlog_time: Duration,
+    /// The key's part of its last call, or of the running one as far as that has been settled.
+    pub(super) last_call: Duration,
+    /// The last message's part of its call.
+    last_message_time: Duration,
+    pub(super) slots: VecDeque<Slot>,
+    /// The later messages, in ID order.
+    pub(super) parked: VecDeque<Parked>,
+    /// One element for each message handed out from the front of `slots`; `None` until settled.
+    taken: VecDeque<Option<Disposition>>,
+    /// How many messages the key may have in memory unless it is fresh. It restarts when the key has to
+    /// wait and grows with each finished message, so that a key that soon waits again wastes few fetches.
+    window: usize,
+    /// False for the messages that run in shard order. Parking those would let the reader find no others.
+    has_key: bool,
+    /// Whether the messages that are handed out leave the queue whatever their results are.
+    pub(super) discards_results: bool,
+}
+
+impl KeyQueue {
+    pub(super) fn new(has_key: bool, backlog_time: Duration) -> Self {
+        KeyQueue {
+            state: KeyState::Queued(Wait::Payload),
+            listed_in: None,
+            counted_in: None,
+            is_fresh: true,
+            has_just_waited: false,
+            backlog_time,
+            last_call: Duration::ZERO,
+            last_message_time: Duration::ZERO,
+            slots: VecDeque::new(),
+            parked: VecDeque::new(),
+            taken: VecDeque::new(),
+            window: usize::MAX,
+            has_key,
+            discards_results: false,
+        }
+    }
+
+    pub(super) fn state(&self) -> KeyState {
+        self.state
+    }
+
+    fn wait_for(&mut self, wait: Wait) {
+        self.state = KeyState::waiting(wait, self.last_attempt());
+    }
+
+    /// Ends a delay, or takes the key out of its lane, so that [`Self::schedule`] chooses its next state.
+    pub(super) fn unschedule(&mut self) {
+        self.wait_for(Wait::Payload);
+    }
+
+    /// Ends the delay of the first message before its time, also for the shard's next owner.
+    pub(super) fn end_delay(&mut self, now: Duration, ledger: &mut Ledger) {
+        if let Some(first) = self.parked.front_mut() {
+            first.make_due(now);
+            ledger.miscounted.push((first.id, first.attempts()));
+        }
+        self.unschedule();
+    }
+
+    /// Notes that the key's running call has been cancelled.
+    pub(super) fn mark_overdue(&mut self) {
+        if let KeyState::Running { since } = self.state {
+            self.state = KeyState::Overdue { since };
+        }
+    }
+
+    /// Gives the first message a failure while its call is overdue. [`Self::settle`] replaces it.
+    pub(super) fn show_failure(&mut self, failure: Failure) {
+        if let (KeyState::Overdue { .. }, Some(first)) = (self.state, self.slots.front_mut()) {
+            first.failure = Some(failure.into());
+            first.is_declined = false;
+        }
+    }
+
+    /// Splits off a queue of the messages that are handed out, if any, which discards their results.
+    ///
+    /// It keeps the key's later messages waiting until the handler returns.
+    pub(super) fn split_handed_out(&mut self) -> Option<KeyQueue> {
+        if self.taken.is_empty() {
+            return None;
+        }
+        let taken = std::mem::take(&mut self.taken);
+        let slots = self.slots.drain(..taken.len()).collect();
+        let empty = KeyQueue::new(self.has_key, Duration::ZERO);
+        Some(KeyQueue { state: self.state, slots, taken, discards_results: true, ..empty })
+    }
+
+    /// Splits off the messages that are handed out, if any. The queue must be dropped afterwards.
+    pub(super) fn retain_handed_out(&mut self) -> Option<RetainedCall> {
+        let since = self.state.in_call_since()?;
+        let results = std::mem::take(&mut self.taken);
+        let messages = self.slots.drain(..results.len()).zip(results).collect();
+        Some(RetainedCall::new(messages, since, self.discards_results))
+    }
+
+    /// Appends a message, and parks it unless its turn can come soon.
+    pub(super) fn push(&mut self, mut slot: Slot, gate: &Gate, ledger: &mut Ledger) {
+        let is_held = slot.admission(gate) != Admission::Start;
+        self.is_fresh &= !is_held;
+        let follows_parked = !self.parked.is_empty() && !mutant!(PassParked);
+        let stays_in_memory = if is_held || follows_parked {
+            false
+        } else if self.is_fresh || !self.has_key {
+            true
+        } else {
+            self.slots.len() < self.window_len(slot.entry.size, ledger)
+                && ledger.try_move_to(self.pool(), &mut slot)
+        };
+        if stays_in_memory {
+            self.slots.push_back(slot);
+        } else {
+            self.insert_parked(ledger.park(&slot));
+        }
+    }
+
+    /// Appends a message that is already parked.
+    pub(super) fn push_parked(&mut self, parked: Parked, gate: &Gate) {
+        // The reader stops for a fresh key's parked messages, and a retry can wait long for memory.
+        self.is_fresh &= parked.admission(gate) == Admission::Start && !parked.is_repeated();
+        self.insert_parked(parked);
+    }
+
+    /// Adds a parked message. One that was claimed late goes before the newer ones, which the gate may be
+    /// holding because of it.
+    fn insert_parked(&mut self, parked: Parked) {
+        let index = self.parked.partition_point(|other| other.id < parked.id);
+        self.parked.insert(index, parked);
+    }
+
+    /// Parks all but the first `kept` messages.
+    fn park_after(&mut self, kept: usize, ledger: &mut Ledger) {
+        while self.slots.len() > kept
+            && let Some(slot) = self.slots.pop_back()
+        {
+            self.insert_parked(ledger.park(&slot));
+        }
+        self.slots.shrink_to_fit();
+    }
+
+    /// Returns how many messages of `size` bytes the key may have in memory, including the running ones.
+    fn window_len(&self, size: usize, ledger: &Ledger) -> usize {
+        self.window.min(ledger.window_limit(self.pool(), size) + self.taken.len())
+    }
+
+    /// Returns the pool that the key's window belongs in.
+    pub(super) fn pool(&self) -> Pool {
+        let is_repeated = match self.slots.front() {
+            Some(slot) => slot.is_repeated(),
+            None => self.parked.front().is_some_and(Parked::is_repeated),
+        };
+        if is_repeated && !mutant!(RetriesShareWindows) { Pool::Retry } else { Pool::Window }
+    }
+
+    /// Returns whether the key has parked messages, and is neither blocked nor held.
+    pub(super) fn needs_window(&self) -> bool {
+        let is_waiting = self.state.waits_for_time() || self.state.is_held();
+        !self.parked.is_empty() && !is_waiting
+    }
+
+    /// Chooses the key's state after a change, unless it waits for its time, a handler or its call.
+    pub(super) fn schedule(&mut self, gate: &Gate, ledger: &mut Ledger) -> NextStep {
+        let depends_on_gate = self.state.is_held() || self.state == KeyState::Skipping;
+        if self.state.wait() != Some(Wait::Payload) && !depends_on_gate {
+            return NextStep::Nothing;
+        }
+        let Some(admission) = self.admission(gate) else { return NextStep::Remove };
+        if admission != Admission::Start {
+            self.park_all(ledger);
+            if let Some(first) = self.parked.front() {
+                self.state = KeyState::Held(gate.held_by(first.key_hash, first.epoch));
+            }
+            return NextStep::Nothing;
+        }
+        if self.slots.front().is_some_and(|first| gate.backlog_request(&first.entry).is_some()) {
+            // A full Redis can refuse the dead letters for long, so the reader must not wait for them.
+            self.leave_fresh_lane(ledger);
+            if self.slots.is_empty() {
+                self.wait_for(Wait::Payload);
+            } else {
+                self.state = KeyState::Skipping;
+            }
+            return NextStep::Nothing;
+        }
+        if let Some(first) = self.slots.front().filter(|slot| slot.is_early && !mutant!(StartEarly)) {
+            let due = first.attempts.retry_at;
+            self.park_all(ledger);
+            self.wait_for(Wait::Time);
+            return NextStep::RetryAt(due);
+        }
+        let lane = self.lane();
+        if lane != Lane::Fresh {
+            self.leave_fresh_lane(ledger);
+        }
+        let Some(first_id) = self.slots.front().map(|slot| slot.entry.position) else {
+            self.wait_for(Wait::Payload);
+            return NextStep::Nothing;
+        };
+        self.wait_for(Wait::Handler(lane));
+        NextStep::Join(lane, first_id)
+    }
+
+    /// Returns the lane in which the first message has to wait for its turn.
+    fn lane(&self) -> Lane {
+        let is_busy = self.backlog_time >= BUSY_AFTER && !mutant!(NeverBusy);
+        if self.slots.front().is_some_and(Slot::is_retry) {
+            Lane::Retry
+        } else if is_busy || !self.is_fresh {
+            Lane::Backlog
+        } else {
+            Lane::Fresh
+        }
+    }
+
+    /// Moves the key's messages to the pool of its window, so that the reader goes on to other keys. Those
+    /// beyond the window are parked. None of them may be handed out.
+    fn leave_fresh_lane(&mut self, ledger: &mut Ledger) {
+        self.is_fresh = false;
+        let Some(first) = self.slots.front() else { return };
+        let pool = self.pool();
+        if first.pool == pool || !self.has_key {
+            return;
+        }
+        if let Some(batch_limit) = first.batch_limit() {
+            self.window = batch_limit;
+        }
+        let window_len = self.window_len(first.entry.size, ledger);
+        let mut kept = 0;
+        for slot in self.slots.iter_mut().take(window_len) {
+            if !ledger.try_move_to(pool, slot) {
+                break;
+            }
+            kept += 1;
+        }
+        self.park_after(kept, ledger);
+    }
+
+    /// Returns where the key joins the fair queue of its lane.
+    pub(super) fn start_in_lane(&self) -> Start {
+        // It has had its turn, but the receiver was cancelled.
+        if self.slots.front().is_some_and(|slot| slot.stored_count == StoredCount::Started) {
+            return Start::First;
+        }
+        let cost = if mutant!(CountCalls) { Duration::from_millis(1) } else { self.last_call };
+        Start::After { cost, work: self.waiting_work() }
+    }
+
+    /// Returns the handler time that the key's messages need, if each takes as long as the last one.
+    ///
+    /// It is zero for a key that has had no call, because only a call can show what the key needs.
+    pub(super) fn waiting_work(&self) -> Duration {
+        self.last_message_time.saturating_mul(u32::try_from(self.len()).unwrap_or(u32::MAX))
+    }
+
+    /// Parks all messages of a key that has to wait for its time or at the gate.
+    fn park_all(&mut self, ledger: &mut Ledger) {
+        self.is_fresh = false;
+        self.has_just_waited = true;
+        self.window = 1;
+        self.park_after(0, ledger);
+    }
+
+    /// Returns whether the running call has just made the key busy by itself.
+    pub(super) fn has_new_long_call(&self, now: Duration) -> bool {
+        let Some(since) = self.state.in_call_since() else { return false };
+        let is_known = self.slots.front().is_some_and(|slot| slot.pool == Pool::LongCall);
+        self.has_key && !is_known && now.saturating_sub(since) >= BUSY_AFTER
+    }
+
+    /// Parks the messages behind a long call. It may never return, so they must not keep their memory.
+    pub(super) fn park_behind_call(&mut self, ledger: &mut Ledger) {
+        self.is_fresh = false;
+        self.window = self.taken.len();
+        self.park_after(self.taken.len(), ledger);
+        for slot in &mut self.slots {
+            ledger.move_to(Pool::LongCall, slot);
+        }
+    }
+
+    /// Passes the consecutive messages that `batch` accepts to `hand_out`, and returns whether there
+    /// were any. The queue must be ready.
+    pub(super) fn take(
+        &mut self,
+        batch: &mut Batch,
+        now: Duration,
+        gate: &Gate,
+        mut hand_out: impl FnMut(Slot),
+    ) -> bool {
+        if !batch.admits_key(self.last_call) {
+            return false;
+        }
+        for slot in self.slots.iter().take(batch.limits.per_key) {
+            let is_first = self.taken.is_empty();
+            let may_follow = || {
+                !slot.is_early
+                    && slot.admission(gate) == Admission::Start
+                    && gate.backlog_request(&slot.entry).is_none()
+            };
+            let may_start = is_first || may_follow();
+            if !may_start || !batch.try_add(slot, now) {
+                break;
+            }
+            hand_out(slot.clone());
+            self.taken.push_back(None);
+        }
+        if self.taken.is_empty() {
+            return false;
+        }
+        self.state = KeyState::Running { since: now };
+        batch.count_key(std::mem::take(&mut self.last_call));
+        true
+    }
+
+    /// Applies the result for a message from [`Self::take`].
+    ///
+    /// A message moves to `finished` only after all earlier ones. If one of those is retried, the
+    /// message is handed out again after it, whatever its own result was.
+    ///
+    /// Returns the delay before the first message is retried, if this result starts one.
+    pub(super) fn settle(
+        &mut self,
+        settlement: Settlement,
+        ledger: &mut Ledger,
+        finished: &mut Vec<EntryId>,
+    ) -> Option<Duration> {
+        let Settlement { slot, disposition, handler_time } = settlement;
+        let mut taken = self.slots.iter_mut().zip(&mut self.taken);
+        let (stored, result) = taken.find(|(stored, _)| stored.entry.position == slot.entry.position)?;
+        self.last_message_time = handler_time;
+        self.last_call += handler_time;
+        if !slot.is_retry() {
+            self.backlog_time += handler_time;
+        }
+        *stored = Slot { pool: stored.pool, ..slot };
+        *result = Some(disposition);
+        if self.discards_results {
+            self.discard_if_settled(ledger);
+            return None;
+        }
+        while self.taken.front() == Some(&Some(Disposition::Ack))
+            && let Some(slot) = self.slots.pop_front()
+        {
+            self.taken.pop_front();
+            ledger.remove(&slot);
+            finished.push(slot.entry.position);
+            self.note_progress();
+        }
+        if self.taken.contains(&None) {
+            return None;
+        }
+        let first_result = self.taken.drain(..).next().flatten();
+        match first_result {
+            Some(Disposition::Retry(delay)) if !delay.is_zero() => {
+                self.park_all(ledger);
+                self.wait_for(Wait::Time);
+                Some(delay)
+            }
+            _ => {
+                self.unschedule();
+                None
+            }
+        }
+    }
+
+    fn discard_if_settled(&mut self, ledger: &mut Ledger) {
+        if self.taken.contains(&None) {
+            return;
+        }
+        for slot in self.slots.drain(..self.taken.len()) {
+            ledger.remove(&slot);
+        }
+        self.taken.clear();
+        self.discards_results = false;
+        self.unschedule();
+        self.note_progress();
+    }
+
+    fn note_progress(&mut self) {
+        self.window = self.window.saturating_add(1);
+        self.has_just_waited = false;
+    }
+
+    /// Returns the parked messages that should be fetched now.
+    pub(super) fn next_to_fetch<'a>(
+        &'a self,
+        gate: &'a Gate,
+        ledger: &Ledger,
+    ) -> impl Iterator<Item = &'a Parked> + use<'a> {
+        let size = self.parked.front().map_or(0, Parked::size);
+        let free = self.window_len(size, ledger).saturating_sub(self.slots.len());
+        // Wait until half of the window is free, to keep fetches large.
+        let is_half_free = free * 2 >= self.window.min(ledger.window_limit(self.pool(), size));
+        let is_due = is_half_free && !self.state.waits_for_time();
+        let count = if is_due { free } else { 0 };
+        self.parked.iter().take(count).take_while(|parked| parked.admission(gate) == Admission::Start)
+    }
+
+    /// Takes a fetched message into `pool`, unless the key has had to wait or has changed pools since.
+    pub(super) fn load(&mut self, slot: Slot, pool: Pool, ledger: &mut Ledger) {
+        let is_next = self.parked.front().is_some_and(|parked| parked.id == slot.entry.position);
+        let has_room = pool == self.pool() && self.slots.len() < self.window;
+        let is_wanted = is_next && has_room && !self.state.waits_for_time();
+        if is_wanted && let Some(parked) = self.parked.pop_front() {
+            self.slots.push_back(ledger.unpark(parked, slot, pool));
+            if self.parked.is_empty() {
+                self.parked.shrink_to_fit();
+            }
+        } else {
+            ledger.miscounted.extend(slot.miscount());
+        }
+    }
+
+    /// Forgets a parked message that is no longer pending, and returns whether it was parked.
+    pub(super) fn remove_parked(&mut self, id: EntryId, ledger: &mut Ledger) -> bool {
+        let Ok(index) = self.parked.binary_search_by_key(&id, |parked| parked.id) else { return false };
+        self.parked.remove(index);
+        if !mutant!(CountDeleted) {
+            ledger.parked -= 1;
+        }
+        self.note_progress();
+        true
+    }
+
+    /// Returns the position of a message in the queue.
+    pub(super) fn position(&self, id: EntryId) -> Option<usize> {
+        let loaded = self.slots.iter().position(|slot| slot.entry.position == id);
+        let parked = || self.parked.binary_search_by_key(&id, |parked| parked.id).ok();
+        loaded.or_else(|| Some(self.slots.len() + parked()?))
+    }
+
+    /// Returns whether the message at `position` is with the application, alone or in a batch.
+    pub(super) fn is_handed_out(&self, position: usize) -> bool {
+        position < self.taken.len()
+    }
+
+    /// Removes the message at `position`, which must not be handed out.
+    pub(super) fn remove(&mut self, position: usize, ledger: &mut Ledger) {
+        if let Some(slot) = self.slots.remove(position) {
+            ledger.remove(&slot);
+        } else if self.parked.remove(position - self.slots.len()).is_some() {
+            ledger.parked -= 1;
+        }
+        if position == 0 {
+            self.unschedule();
+            self.note_progress();
+        }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.slots.len() + self.parked.len()
+    }
+
+    pub(super) fn first_id(&self) -> Option<EntryId> {
+        match self.slots.front() {
+            Some(slot) => Some(slot.entry.position),
+            None => self.parked.front().map(|parked| parked.id),
+        }
+    }
+
+    /// Returns the [hash](key_hash) of the first message's key.
+    pub(super) fn first_key_hash(&self) -> Option<u32> {
+        match self.slots.front() {
+            Some(slot) => slot.entry.key().map(key_hash),
+            None => self.parked.front()?.key_hash,
+        }
+    }
+
+    /// Returns the start of the first message's key, unless it is parked and has had no attempt.
+    pub(super) fn first_key(&self) -> Option<FieldText> {
+        match self.slots.front() {
+            Some(slot) => slot.entry.key().map(shorten_key),
+            None => self.parked.front()?.key().cloned(),
+        }
+    }
+
+    /// Returns the number of messages that have the key of the first one.
+    pub(super) fn len_of_first_key(&self) -> usize {
+        if self.has_key {
+            return self.len();
+        }
+        let first = self.first_key_hash();
+        let loaded = self.slots.iter().map(|slot| slot.entry.key().map(key_hash));
+        loaded.chain(self.parked.iter().map(|parked| parked.key_hash)).filter(|hash| *hash == first).count()
+    }
+
+    /// Returns the time from which the first message may be retried, if it has failed or crashed.
+    pub(super) fn retry_at(&self) -> Duration {
+        match self.slots.front() {
+            Some(slot) => slot.attempts.retry_at,
+            None => self.parked.front().map_or(Duration::ZERO, |parked| parked.attempts().retry_at),
+        }
+    }
+
+    pub(super) fn last_attempt(&self) -> LastAttempt {
+        match self.slots.front() {
+            Some(slot) => slot.last_attempt(),
+            None => self.parked.front().map_or(LastAttempt::Inconclusive, Parked::last_attempt),
+        }
+    }
+
+    /// Returns the attempts of the first message, including a running one.
+    pub(super) fn attempts(&self) -> u64 {
+        match self.slots.front() {
+            Some(slot) => {
+                let is_running = matches!(self.taken.front(), Some(None)) && !slot.is_final();
+                slot.attempts.count.saturating_add(u64::from(is_running))
+            }
+            None => self.parked.front().map_or(0, |parked| parked.attempts().count),
+        }
+    }
+
+    /// Returns whether messages are parked only because they did not fit into the shard's share.
+    pub(super) fn lacks_memory(&self) -> bool {
+        self.is_fresh && !self.parked.is_empty()
+    }
+
+    /// Returns whether the gate lets the first message start, or `None` if the queue is empty.
+    pub(super) fn admission(&self, gate: &Gate) -> Option<Admission> {
+        match self.slots.front() {
+            Some(slot) => Some(slot.admission(gate)),
+            None => Some(self.parked.front()?.admission(gate)),
+        }
+    }
+
+    pub(super) fn is_stopped_by(&self, gate: &Gate) -> bool {
+        self.admission(gate) != Some(Admission::Start)
+    }
+
+    /// Returns the first message, if it has failed.
+    pub(super) fn failed(&self) -> Option<FailedMessage> {
+        match self.slots.front() {
+            Some(slot) => slot.failed(),
+            None => self.parked.front()?.failed(),
+        }
+    }
+}

@@ -1,0 +1,125 @@
+//! Counts the memory of one shard. Every message that enters or leaves memory passes through here.
+
+use rsc_protocol::monitoring::EntryId;
+
+use super::slot::{Parked, PerPool, Pool, Slot};
+use crate::model::retry::Attempts;
+
+/// A queue with parked messages needs about as much memory as this many of them.
+const QUEUE_WEIGHT: usize = 10;
+
+/// The messages of one [`Pool`].
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Usage {
+    pub(super) messages: usize,
+    pub(super) bytes: usize,
+    /// The number of windows that divide the pool. A key that is blocked or held has none.
+    pub(super) windows: usize,
+    /// Whether a key's first message is waiting for the pool's memory to become free.
+    pub(super) is_fetch_waiting: bool,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Ledger {
+    /// The bytes that the shard may use.
+    pub(super) share: usize,
+    /// The most messages in one key's window.
+    pub(super) max_window: usize,
+    pub(super) pools: PerPool<Usage>,
+    pub(super) parked: usize,
+    /// The number of queues that have parked messages.
+    pub(super) parked_queues: usize,
+    /// The attempts of parked messages for which Redis is still out of date.
+    pub(super) miscounted: Vec<(EntryId, Attempts)>,
+}
+
+impl Ledger {
+    pub(super) fn new(share: usize, max_window: usize) -> Self {
+        Ledger { share, max_window, ..Ledger::default() }
+    }
+
+    /// Returns the memory that the loaded messages use, in bytes.
+    pub(super) fn bytes(&self) -> usize {
+        let pools = [Pool::ReadAhead, Pool::Window, Pool::Retry, Pool::LongCall];
+        pools.into_iter().map(|pool| self.pools[pool].bytes).sum()
+    }
+
+    /// Returns the bytes that count against the shard's share and the consumer's budget.
+    ///
+    /// A retry that is larger than its pool can wait long for its turn. The excess does not count, because
+    /// it would stop the other keys for that time.
+    pub(super) fn charged_bytes(&self) -> usize {
+        self.bytes() - self.pools[Pool::Retry].bytes.saturating_sub(self.share_of(Pool::Retry))
+    }
+
+    /// Returns what the shard counts towards the consumer's limit on parked messages.
+    pub(super) fn parked_weight(&self) -> usize {
+        self.parked + self.parked_queues * QUEUE_WEIGHT
+    }
+
+    /// Returns the bytes for all windows. The rest is for reading ahead.
+    pub(super) fn window_share(&self) -> usize {
+        self.share / 2
+    }
+
+    /// Returns the bytes for the windows of one pool. Retries get half, which they lend while there are none.
+    pub(super) fn share_of(&self, pool: Pool) -> usize {
+        let retries = &self.pools[Pool::Retry];
+        let has_retries = retries.windows > 0 || retries.messages > 0;
+        if pool == Pool::Retry || has_retries { self.window_share() / 2 } else { self.window_share() }
+    }
+
+    /// Returns how many messages of `size` bytes a window may have, so that all windows of `pool` fit.
+    pub(super) fn window_limit(&self, pool: Pool, size: usize) -> usize {
+        let bytes_per_key = self.share_of(pool) / self.pools[pool].windows.max(1);
+        (bytes_per_key / size.max(1)).clamp(1, self.max_window)
+    }
+
+    /// Returns the number of messages in all windows.
+    pub(super) fn window_messages(&self) -> usize {
+        Pool::FETCHED.into_iter().map(|pool| self.pools[pool].messages).sum()
+    }
+
+    pub(super) fn add(&mut self, slot: &Slot) {
+        let usage = &mut self.pools[slot.pool];
+        usage.messages += 1;
+        usage.bytes += slot.entry.size;
+    }
+
+    pub(super) fn remove(&mut self, slot: &Slot) {
+        let usage = &mut self.pools[slot.pool];
+        usage.messages -= 1;
+        usage.bytes -= slot.entry.size;
+    }
+
+    pub(super) fn move_to(&mut self, pool: Pool, slot: &mut Slot) {
+        self.remove(slot);
+        slot.pool = pool;
+        self.add(slot);
+    }
+
+    /// Moves a message to a window in `pool` if it fits, and returns whether it is there now.
+    pub(super) fn try_move_to(&mut self, pool: Pool, slot: &mut Slot) -> bool {
+        let usage = &self.pools[pool];
+        if !usage.is_fetch_waiting && usage.bytes + slot.entry.size <= self.share_of(pool) {
+            self.move_to(pool, slot);
+        }
+        slot.pool == pool
+    }
+
+    /// Drops the payload of a message that was [added](Self::add).
+    pub(super) fn park(&mut self, slot: &Slot) -> Parked {
+        self.remove(slot);
+        self.parked += 1;
+        self.miscounted.extend(slot.miscount());
+        Parked::new(slot)
+    }
+
+    /// Combines a parked message with the result of fetching it.
+    pub(super) fn unpark(&mut self, parked: Parked, fetched: Slot, pool: Pool) -> Slot {
+        let slot = parked.restore(fetched, pool);
+        self.parked -= 1;
+        self.add(&slot);
+        slot
+    }
+}

@@ -1,0 +1,48 @@
+//! Decides which message runs next, and which ones stay in memory (`docs/internals/scheduler.md`).
+//!
+//! The sessions and the calls tell the [`Scheduler`] what has happened. The `simulation` tests drive it
+//! alone, which is fast enough for workloads of many minutes.
+//!
+//! Each module imports only from those below it:
+//!
+//! | Module | Decides |
+//! | --- | --- |
+//! | [`scheduler`] | Which key a free handler gets. Start reading here |
+//! | [`running`] | How many retries may run |
+//! | [`shard`], [`skips`] | How much a shard reads, and when it acknowledges |
+//! | [`buffer`] | Which keys are ready, and which messages are parked |
+//! | [`key_queue`], [`retained_call`] | What becomes of a key's messages |
+//! | [`batch`] | Which messages may run together |
+//! | [`ledger`], [`slot`] | What is kept of a message, and how much memory that takes |
+//! | [`gate`] | Which keys wait for another shard, a former owner or an overdue call |
+//! | [`key_state`] | What a key waits for |
+//! | [`lane`] | Which lane's turn it is |
+//! | [`rotation`], [`fair_queue`] | Which key's turn it is within a lane |
+
+mod batch;
+mod buffer;
+mod fair_queue;
+mod gate;
+mod key_queue;
+mod key_state;
+mod lane;
+mod ledger;
+mod retained_call;
+mod rotation;
+mod running;
+mod scheduler;
+mod shard;
+#[cfg(test)]
+mod simulation;
+mod skips;
+mod slot;
+
+pub(crate) use self::buffer::{FetchPlan, QueueId};
+pub(crate) use self::gate::{OverdueKeys, RetainedMessages};
+pub(crate) use self::retained_call::CallResult;
+pub(crate) use self::running::StartedBatch;
+pub(crate) use self::scheduler::{Occupancy, ReadPlan, Scheduler, Taken};
+pub use self::shard::Progress;
+pub(crate) use self::shard::Shard;
+pub use self::slot::FailedMessage;
+pub(crate) use self::slot::{Disposition, FailingTime, Failure, Isolation, Slot, StoredCount};

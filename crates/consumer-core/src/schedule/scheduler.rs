@@ -1,0 +1,529 @@
+//! Chooses the keys for a free handler among all of a consumer's shards.
+//!
+//! Only the first message of a key can run, so nothing here affects key order.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::batch::{Batch, SLOW_CALL};
+use super::buffer::{FetchPlan, LaneChange, QueueId};
+use super::fair_queue::{FairQueue, Start, Turn};
+use super::key_queue::Settlement;
+use super::lane::{BacklogTurns, Debts, Lane, PerLane};
+use super::rotation::Rotation;
+use super::running::{RunningBatches, StartedBatch};
+use super::shard::Shard;
+use super::slot::{Disposition, Failure, Pool, Slot, StoredCount};
+use crate::model::ids::ShardId;
+use crate::model::settings::{BatchLimits, Settings};
+use crate::model::watermarks::Watermarks;
+
+/// The limit on the parked messages of a consumer. Each shard can exceed it by one read.
+const MAX_PARKED: usize = 1_000_000;
+/// The part of that limit that is divided equally among the shards. Any shard may use the rest.
+const RESERVED_PARKED: usize = MAX_PARKED / 10;
+
+/// Other consumers of the process make way for a message that waits to run alone for this long after a
+/// receiver has last asked for it. An idle receiver asks several times as often.
+const ASKED_WITHIN: Duration = Duration::from_secs(1);
+
+/// One key of one shard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) struct KeyId {
+    pub(super) shard: ShardId,
+    pub(super) queue: QueueId,
+}
+
+/// A message that was handed out. It must be passed to [`Scheduler::settle`].
+#[derive(Clone, Debug)]
+pub(crate) struct Taken {
+    key: KeyId,
+    pub(crate) slot: Slot,
+    /// Whether no earlier message of its key was handed out with it.
+    pub(crate) is_first: bool,
+}
+
+impl Taken {
+    pub(crate) fn shard(&self) -> ShardId {
+        self.key.shard
+    }
+}
+
+/// The limits of a shard's next read.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ReadPlan {
+    /// How many messages it may read or claim.
+    pub(crate) messages: usize,
+    /// The expected size of each, in bytes.
+    pub(crate) message_size: usize,
+    /// The bytes that the shard may buffer.
+    pub(crate) share: usize,
+    /// Whether it may only claim overlooked messages, because new ones would be parked for nothing or
+    /// beyond the limit.
+    pub(crate) only_sweeps: bool,
+}
+
+/// A consumer's calls as the others in its process see them, so that a message can run alone there.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Occupancy {
+    /// If calls are running, when the last of them stops counting.
+    pub(crate) busy_until: Option<Duration>,
+    /// If a message runs alone or waits to do so, when that stops counting.
+    pub(crate) alone_until: Option<Duration>,
+}
+
+#[derive(Debug)]
+struct ShardEntry {
+    shard: Shard,
+    /// Whether it has a share of the memory. A closed shard has no messages, but handlers may still settle
+    /// theirs.
+    is_open: bool,
+    is_in_rotation: bool,
+}
+
+/// The scheduler of one consumer.
+#[derive(Debug)]
+pub(crate) struct Scheduler {
+    settings: Arc<Settings>,
+    /// Indexed by [`ShardId`].
+    shards: Vec<ShardEntry>,
+    /// The positions in `shards` whose IDs are free for another shard.
+    removed: BTreeSet<usize>,
+    /// The shard index and the position in `shards` of all others.
+    by_index: BTreeSet<(u32, usize)>,
+    open_shards: usize,
+    /// The bytes that each shard may buffer.
+    share: usize,
+    /// The sum of the shards' parked weights.
+    parked_weight: usize,
+    /// The sum of the shards' [charged bytes](super::ledger::Ledger::charged_bytes).
+    charged_bytes: usize,
+    /// The shards that have a ready key in [`Lane::Fresh`].
+    rotation: Rotation<ShardId>,
+    /// The ready keys of the other two lanes.
+    pub(super) fair_queues: PerLane<FairQueue<KeyId>>,
+    debts: Debts,
+    backlog_turns: BacklogTurns,
+    /// The length of each lane's last call.
+    last_call_of: PerLane<Duration>,
+    calls: RunningBatches,
+    /// Whether nothing may start before the first key of [`Lane::Retry`], which has to run alone.
+    awaits_lone_call: bool,
+    /// The size that every batch of retries may have. Each one that is handled doubles it, so that a
+    /// backlog recovers from an outage in full batches.
+    retry_batch_size: usize,
+}
+
+impl Scheduler {
+    pub(crate) fn new(settings: Arc<Settings>) -> Self {
+        Scheduler {
+            calls: RunningBatches::new(settings.concurrency as usize),
+            settings,
+            shards: Vec::new(),
+            removed: BTreeSet::new(),
+            by_index: BTreeSet::new(),
+            open_shards: 0,
+            share: 0,
+            parked_weight: 0,
+            charged_bytes: 0,
+            rotation: Rotation::default(),
+            fair_queues: PerLane::default(),
+            debts: Debts::default(),
+            backlog_turns: BacklogTurns::default(),
+            last_call_of: PerLane::default(),
+            awaits_lone_call: false,
+            retry_batch_size: 1,
+        }
+    }
+
+    pub(crate) fn set_concurrency(&mut self, handlers: u32) {
+        Arc::make_mut(&mut self.settings).concurrency = handlers;
+        self.calls.set_concurrency(handlers as usize);
+    }
+
+    pub(crate) fn add_shard(&mut self, index: u32, watermarks: Watermarks, now: Duration) -> ShardId {
+        let mut shard = Shard::new(Arc::clone(&self.settings), index, watermarks, now);
+        shard.buffer.ledger.share = self.share;
+        let entry = ShardEntry { shard, is_open: true, is_in_rotation: false };
+        self.open_shards += 1;
+        let position = match self.removed.pop_first() {
+            Some(position) => {
+                self.shards[position] = entry;
+                position
+            }
+            None => {
+                self.shards.push(entry);
+                self.shards.len() - 1
+            }
+        };
+        self.by_index.insert((index, position));
+        self.divide_memory();
+        ShardId(position)
+    }
+
+    /// Forgets a shard's unfinished messages, and gives its share of the memory to the others.
+    pub(crate) fn close_shard(&mut self, id: ShardId) {
+        self.update(id, |shard| {
+            shard.clear();
+            shard.buffer.set_paused(true);
+        });
+        self.mark_closed(id);
+        self.divide_memory();
+    }
+
+    /// Frees the ID of a closed shard, none of whose messages may be with a handler.
+    pub(crate) fn remove_shard(&mut self, id: ShardId) {
+        let entry = &mut self.shards[id.0];
+        self.by_index.remove(&(entry.shard.index, id.0));
+        entry.shard = Shard::new(Arc::clone(&self.settings), 0, Watermarks::default(), Duration::ZERO);
+        self.mark_closed(id);
+        self.removed.insert(id.0);
+    }
+
+    fn mark_closed(&mut self, id: ShardId) {
+        let entry = &mut self.shards[id.0];
+        if entry.is_open {
+            entry.is_open = false;
+            self.open_shards -= 1;
+        }
+    }
+
+    /// Gives each shard an equal share, so that one whose keys wait cannot starve the others.
+    fn divide_memory(&mut self) {
+        // Thousands of shards are assigned one by one. Rounding their number up by at most 3% spares most
+        // of them the visit to all others.
+        let step = self.open_shards.next_power_of_two().div_ceil(64);
+        let share = self.settings.max_buffer_bytes / self.open_shards.next_multiple_of(step).max(1);
+        if std::mem::replace(&mut self.share, share) == share {
+            return;
+        }
+        for entry in &mut self.shards {
+            entry.shard.buffer.ledger.share = share;
+        }
+        self.charged_bytes = self.shards().map(|shard| shard.buffer.ledger.charged_bytes()).sum();
+    }
+
+    pub(crate) fn shard(&self, id: ShardId) -> &Shard {
+        &self.shards[id.0].shard
+    }
+
+    /// Applies a change to a shard, and moves its keys into and out of their lanes.
+    pub(crate) fn update<T>(&mut self, id: ShardId, change: impl FnOnce(&mut Shard) -> T) -> T {
+        let entry = &mut self.shards[id.0];
+        self.parked_weight -= entry.shard.buffer.ledger.parked_weight();
+        self.charged_bytes -= entry.shard.buffer.ledger.charged_bytes();
+        let result = change(&mut entry.shard);
+        let buffer = &mut entry.shard.buffer;
+        self.parked_weight += buffer.ledger.parked_weight();
+        self.charged_bytes += buffer.ledger.charged_bytes();
+
+        for change in buffer.lane_changes.drain(..) {
+            match change {
+                LaneChange::Join(lane, queue, start) => {
+                    self.fair_queues[lane].push(KeyId { shard: id, queue }, start);
+                }
+                LaneChange::Leave(lane, queue) => self.fair_queues[lane].remove(KeyId { shard: id, queue }),
+            }
+        }
+        let has_fresh_key = buffer.next_fresh().is_some();
+        match (std::mem::replace(&mut entry.is_in_rotation, has_fresh_key), has_fresh_key) {
+            (false, true) => self.rotation.push(id),
+            (true, false) => self.rotation.remove(id),
+            _ => {}
+        }
+        result
+    }
+
+    /// Returns all shards, including the closed ones.
+    pub(crate) fn shards(&self) -> impl Iterator<Item = &Shard> {
+        self.shards.iter().map(|entry| &entry.shard)
+    }
+
+    /// Returns the shards with this index. There are several while earlier sessions have calls.
+    pub(crate) fn shards_with_index(&self, index: u32) -> impl Iterator<Item = &Shard> {
+        self.by_index
+            .range((index, 0)..=(index, usize::MAX))
+            .map(|(_, position)| &self.shards[*position].shard)
+    }
+
+    /// Returns the memory that the loaded messages use, in bytes.
+    pub(crate) fn bytes(&self) -> usize {
+        self.shards().map(|shard| shard.buffer.bytes()).sum()
+    }
+
+    /// Returns the part of [`Self::bytes`] that counts against `max_buffer_bytes`.
+    pub(crate) fn charged_bytes(&self) -> usize {
+        self.charged_bytes
+    }
+
+    /// Returns whether another shard may load a retry that exceeds its pool.
+    ///
+    /// The excess does not count against `max_buffer_bytes`, so it has a limit of that size to itself.
+    pub(crate) fn has_room_for_large_retry(&self) -> bool {
+        self.bytes() - self.charged_bytes < self.settings.max_buffer_bytes
+    }
+
+    /// Selects up to `max` of a shard's parked messages to fetch. Pass the result to [`Shard::finish_fetch`].
+    pub(crate) fn plan_fetch(&mut self, id: ShardId, max: usize) -> FetchPlan {
+        // Adding up the shards' bytes is worthwhile only for a retry.
+        let has_room = self.shard(id).buffer.needs_fetch_into(Pool::Retry) && self.has_room_for_large_retry();
+        self.update(id, |shard| shard.plan_fetch(max, has_room))
+    }
+
+    /// Returns what a shard's reader may do.
+    pub(crate) fn plan_read(&self, id: ShardId, has_idle_handlers: bool) -> ReadPlan {
+        let shard = self.shard(id);
+        ReadPlan {
+            messages: shard.room_to_read(has_idle_handlers),
+            message_size: shard.message_size,
+            share: shard.buffer.ledger.share,
+            only_sweeps: !self.may_read(shard),
+        }
+    }
+
+    fn may_read(&self, shard: &Shard) -> bool {
+        self.may_park(shard.buffer.ledger.parked_weight()) && !shard.buffer.is_whole_shard_waiting()
+    }
+
+    /// Returns whether a shard is not read because blocked or held keys have used up the limit on parked
+    /// messages. Busy keys reach it too, but then the shard is read as fast as they are handled.
+    pub(crate) fn is_at_parked_limit(&self, id: ShardId) -> bool {
+        let buffer = &self.shard(id).buffer;
+        !self.may_park(buffer.ledger.parked_weight()) && !buffer.is_mostly_moving()
+    }
+
+    /// Returns whether a shard that has parked `own_weight` may park more.
+    fn may_park(&self, own_weight: usize) -> bool {
+        let shards = self.open_shards.max(1);
+        let reserved = (RESERVED_PARKED / shards).max(1);
+        own_weight < reserved || self.parked_weight + reserved * (shards - 1) < MAX_PARKED
+    }
+
+    /// Returns whether a free handler might get messages from [`Self::take`].
+    pub(crate) fn has_work(&self) -> bool {
+        self.awaits_lone_call || Lane::ALL.into_iter().any(|lane| self.has_work_in(lane))
+    }
+
+    /// Returns whether a key is ready whose next message has not failed.
+    pub(crate) fn has_work_besides_retries(&self) -> bool {
+        self.has_work_in(Lane::Fresh) || self.has_work_in(Lane::Backlog)
+    }
+
+    fn has_work_in(&self, lane: Lane) -> bool {
+        match lane {
+            Lane::Fresh => !self.rotation.is_empty(),
+            Lane::Backlog => !self.fair_queues[lane].is_empty(),
+            Lane::Retry => !self.fair_queues[lane].is_empty() && self.calls.has_room_for_retry(),
+        }
+    }
+
+    /// Starts a call for one of `free_handlers`, and passes its messages to `hand_out`.
+    ///
+    /// Returns `None` if nothing may start now. Some waits end with time, so ask again regularly.
+    /// `are_neighbors_idle` says whether the process's other consumers are running nothing.
+    pub(crate) fn take(
+        &mut self,
+        limits: BatchLimits,
+        free_handlers: usize,
+        are_neighbors_idle: bool,
+        now: Duration,
+        hand_out: impl FnMut(Taken),
+    ) -> Option<StartedBatch> {
+        self.end_timed_out(now);
+        self.calls.observe_receivers(free_handlers, now);
+        let lane = self.next_lane(now)?;
+        let turn = if lane == Lane::Backlog { self.backlog_turns.next_turn() } else { Turn::Fair };
+        let may_run_alone = (self.calls.is_empty() && are_neighbors_idle) || mutant!(StartBesideOthers);
+        let mut batch = Batch::new(limits, self.retry_batch_size, may_run_alone);
+        if lane != Lane::Fresh && !mutant!(BatchTakesAllWindows) {
+            // The windows have half of the memory. If a few long calls held it, the other handlers would idle.
+            batch.max_bytes = self.settings.max_buffer_bytes / 2 / self.settings.concurrency.max(1) as usize;
+        }
+        self.fill(&mut batch, lane, turn, now, hand_out);
+        self.awaits_lone_call = batch.waits_to_run_alone();
+        if batch.len == 0 {
+            return None;
+        }
+        if free_handlers == 1 {
+            self.calls.observe_last_receiver(now);
+        }
+        self.debts.start_call(lane, batch.expected_time);
+        if lane == Lane::Backlog {
+            self.backlog_turns.start_call(turn, batch.expected_time);
+        }
+        Some(self.calls.start(lane, turn, &batch, now))
+    }
+
+    /// Stops counting the calls that have reached `handler_timeout`.
+    pub(crate) fn end_timed_out(&mut self, now: Duration) {
+        while let Some(call) = self.calls.end_timed_out(self.settings.handler_timeout, now) {
+            self.end_call(&call, now);
+        }
+    }
+
+    /// Returns when [`Self::end_timed_out`] is next due.
+    pub(crate) fn next_timeout(&self) -> Option<Duration> {
+        Some(self.calls.oldest_start()? + self.settings.handler_timeout)
+    }
+
+    fn next_lane(&mut self, now: Duration) -> Option<Lane> {
+        if self.calls.has_lone_call() {
+            return None;
+        }
+        // The message that was to run alone may have been skipped or revoked.
+        self.awaits_lone_call &= !self.fair_queues[Lane::Retry].is_empty();
+        if self.awaits_lone_call {
+            return Some(Lane::Retry);
+        }
+        let Some(lane) = self.debts.next_lane(|lane| self.has_work_in(lane)) else {
+            // A handler is left over, so no lane has had less than it wanted.
+            if !Lane::ALL.into_iter().any(|lane| self.is_expected(lane, now)) {
+                self.debts = Debts::default();
+                self.backlog_turns = BacklogTurns::default();
+            }
+            return None;
+        };
+        (!self.waits_for_redis(lane, now)).then_some(lane)
+    }
+
+    /// Returns whether a slow call of `lane` should wait, because it is the turn of a lane whose next
+    /// messages are on their way from Redis.
+    ///
+    /// Fast handlers outrun the reader and the fetcher. If slow calls then took every handler, the fast
+    /// keys would get one reply's worth of messages per slow call. No handler waits beside a fresh key.
+    fn waits_for_redis(&self, lane: Lane, now: Duration) -> bool {
+        let is_owed_a_turn = |other: Lane| self.debts.owes(lane, other) && self.is_expected(other, now);
+        let may_wait = self.last_call_of[lane] >= SLOW_CALL && !self.has_work_in(Lane::Fresh);
+        may_wait && Lane::ALL.into_iter().any(is_owed_a_turn) && !mutant!(NeverWait)
+    }
+
+    /// Returns whether a read or fetch is about to bring messages for `lane`.
+    fn is_expected(&self, lane: Lane, now: Duration) -> bool {
+        let mut shards = self.shards.iter().map(|entry| &entry.shard);
+        shards.any(|shard| shard.expects(lane, now) && (lane != Lane::Fresh || self.may_read(shard)))
+    }
+
+    /// Adds one key of `lane` after another to `batch`, until it accepts no more or the lane is empty.
+    fn fill(
+        &mut self,
+        batch: &mut Batch,
+        lane: Lane,
+        turn: Turn,
+        now: Duration,
+        mut hand_out: impl FnMut(Taken),
+    ) {
+        while !batch.is_full()
+            && let Some(key) = self.next_key(lane, turn, now)
+        {
+            let hand_out = |slot, is_first| hand_out(Taken { key, slot, is_first });
+            if !self.update(key.shard, |shard| shard.take(key.queue, batch, now, hand_out)) {
+                if batch.waits_to_run_alone() {
+                    // A quicker key must not pass it while the running calls end.
+                    self.fair_queues[lane].push(key, Start::First);
+                }
+                return;
+            }
+            if lane != Lane::Fresh {
+                self.fair_queues[lane].start(key, turn);
+            }
+        }
+    }
+
+    fn next_key(&mut self, lane: Lane, turn: Turn, now: Duration) -> Option<KeyId> {
+        if lane != Lane::Fresh {
+            return self.fair_queues[lane].keys(turn).next();
+        }
+        let shard = self.rotation.current(now)?;
+        let queue = self.shard(shard).buffer.next_fresh()?;
+        Some(KeyId { shard, queue })
+    }
+
+    /// Notes that the call of a message has been cancelled.
+    pub(crate) fn mark_overdue(&mut self, taken: &Taken) {
+        self.update(taken.key.shard, |shard| shard.buffer.mark_overdue(taken.key.queue));
+    }
+
+    /// Has a message that is handed out reported with this failure, until it is [settled](Self::settle).
+    pub(crate) fn show_failure(&mut self, taken: &Taken, failure: Failure) {
+        self.update(taken.key.shard, |shard| shard.buffer.show_failure(taken.key.queue, failure));
+    }
+
+    /// Applies the result for a message of `call`. Its slot must have the history of this attempt.
+    pub(crate) fn settle(
+        &mut self,
+        call: &StartedBatch,
+        taken: Taken,
+        disposition: Disposition,
+        now: Duration,
+    ) {
+        let Taken { key, slot, .. } = taken;
+        // Its receiver was cancelled. Redis has it as running alone, so it would be blamed for the
+        // crash of any other message.
+        self.awaits_lone_call |= call.is_alone && slot.stored_count == StoredCount::Started;
+        let handler_time = call.time_per_message(now).min(self.settings.handler_timeout);
+        let settlement = Settlement { slot, disposition, handler_time };
+        self.update(key.shard, |shard| {
+            shard.settle(key.queue, settlement, now);
+            shard.expect_more(call.lane, now);
+        });
+        if let Some(call) = self.calls.settle_message(call) {
+            self.end_call(&call, now);
+        }
+    }
+
+    fn end_call(&mut self, call: &StartedBatch, now: Duration) {
+        let elapsed = call.elapsed(now);
+        self.last_call_of[call.lane] = elapsed;
+        self.debts.end_call(call.lane, call.expected_time, elapsed);
+        if call.lane == Lane::Backlog {
+            self.backlog_turns.end_call(call.turn, call.expected_time, elapsed);
+        }
+    }
+
+    pub(crate) fn occupancy(&self, now: Duration) -> Occupancy {
+        let busy_until = self.calls.newest_start().map(|start| start + self.settings.handler_timeout);
+        let alone_until = if self.calls.has_lone_call() {
+            busy_until
+        } else {
+            self.awaits_lone_call.then_some(now + ASKED_WITHIN)
+        };
+        Occupancy { busy_until, alone_until }
+    }
+
+    /// Notes that a batch with retries was handled.
+    pub(crate) fn grow_retry_batches(&mut self) {
+        if !mutant!(KeepBatchesSmall) {
+            self.retry_batch_size = self.retry_batch_size.saturating_mul(2);
+        }
+    }
+
+    /// Notes that a batch was not handled. Each retry then keeps to its own limit again, which lets a
+    /// faulty message end up in a batch of its own.
+    pub(crate) fn reset_retry_batches(&mut self) {
+        self.retry_batch_size = 1;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_shard_cannot_use_up_the_limit_on_parked_messages() {
+        let mut scheduler = Scheduler::new(Arc::default());
+        for index in 0..10 {
+            scheduler.add_shard(index, Watermarks::default(), Duration::ZERO);
+        }
+        let mut fill = || {
+            let mut own_weight = 0;
+            while scheduler.may_park(own_weight) {
+                scheduler.parked_weight += 100;
+                own_weight += 100;
+            }
+            own_weight
+        };
+        assert_eq!(fill(), 910_000);
+        assert_eq!([(); 9].map(|()| fill()), [10_000; 9]);
+    }
+}

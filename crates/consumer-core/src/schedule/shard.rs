@@ -1,0 +1,376 @@
+//! One shard's messages, from their read to their acknowledgement.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use foldhash::{HashMap, HashSet};
+use rsc_protocol::envelope;
+use rsc_protocol::monitoring::EntryId;
+use rsc_protocol::pending::{FailingKeys, MAX_REPORTED_KEYS};
+
+use super::batch::Batch;
+use super::buffer::{Buffer, FetchPlan, QueueId, Removal};
+use super::gate::{Gate, OverdueKeys};
+use super::key_queue::Settlement;
+use super::lane::{Lane, PerLane};
+use super::retained_call::RetainedCall;
+use super::skips::{Cause, Skips};
+use super::slot::{Pool, Slot};
+use crate::model::settings::{Order, Settings};
+use crate::model::watermarks::Watermarks;
+
+/// The message size assumed before the first read, in bytes.
+const INITIAL_MESSAGE_SIZE: usize = 1 << 20;
+/// How many retried messages, besides the oldest, are checked per second for being still pending.
+const CHECKS_PER_ROUND: usize = 256;
+/// The set of IDs gives up unused memory only if it has room for more than this many.
+const MIN_SHRINK_CAPACITY: usize = 1 << 16;
+/// The least time between two searches for long calls, each of which visits every key.
+const SEARCH_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a read or fetch is expected, before Redis is assumed to have stalled.
+const REPLY_WAIT: Duration = Duration::from_millis(500);
+
+/// How far the application has come in a shard.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Progress {
+    pub last_delivered: Option<EntryId>,
+    pub last_acknowledged: Option<EntryId>,
+    /// The last time a message was handed out or settled.
+    pub handled_at: Duration,
+    /// The number of messages that the application is processing.
+    pub running: usize,
+}
+
+#[derive(Debug)]
+pub(crate) struct Shard {
+    settings: Arc<Settings>,
+    /// The shard's index in its stream.
+    pub(crate) index: u32,
+    pub(crate) buffer: Buffer,
+    pub(crate) progress: Progress,
+    /// The calls that go on while the shard moves. Once there are any, the shard gets no more messages.
+    pub(crate) retained_calls: HashMap<QueueId, RetainedCall>,
+    /// The retained calls that have ended since their handoff last took this list.
+    pub(crate) ended_retained_calls: Vec<QueueId>,
+    /// Finished messages that Redis has not yet confirmed, in the order they finished.
+    finished: Vec<EntryId>,
+    /// All messages in `buffer`, including the parked ones, and in `finished`.
+    pub(super) tracked_ids: HashSet<EntryId>,
+    skips: Skips,
+    /// The size of recent messages, in bytes. It rises immediately and falls gradually.
+    pub(super) message_size: usize,
+    /// Until these times, the next read or fetch is expected to bring a lane more messages.
+    expected_until: PerLane<Duration>,
+    /// The time of the next search for long calls.
+    search_at: Duration,
+}
+
+impl Shard {
+    pub(super) fn new(settings: Arc<Settings>, index: u32, watermarks: Watermarks, now: Duration) -> Self {
+        let gate = Gate::new(watermarks, settings.order);
+        Shard {
+            buffer: Buffer::new(gate, settings.max_buffer_bytes, settings.read_ahead),
+            settings,
+            index,
+            progress: Progress { handled_at: now, ..Progress::default() },
+            retained_calls: HashMap::default(),
+            ended_retained_calls: Vec::new(),
+            finished: Vec::new(),
+            tracked_ids: HashSet::default(),
+            skips: Skips::default(),
+            message_size: INITIAL_MESSAGE_SIZE,
+            expected_until: PerLane::default(),
+            search_at: Duration::ZERO,
+        }
+    }
+
+    /// Returns whether [`Self::advance`] may have something to do.
+    pub(crate) fn needs_advance(&self, now: Duration) -> bool {
+        self.is_search_due(now) || self.buffer.next_retry().is_some_and(|due| due <= now)
+    }
+
+    fn is_search_due(&self, now: Duration) -> bool {
+        self.progress.running > 0 && now >= self.search_at
+    }
+
+    /// Applies the passing of time: starts the retries that are due, and parks behind long calls.
+    pub(crate) fn advance(&mut self, now: Duration) {
+        self.buffer.start_retries(now);
+        if self.is_search_due(now) {
+            self.search_at = now + SEARCH_INTERVAL;
+            self.buffer.park_behind_long_calls(now);
+        }
+    }
+
+    /// Returns how many messages may be read.
+    pub(super) fn room_to_read(&self, has_idle_handlers: bool) -> usize {
+        let Settings { read_ahead, max_buffered, .. } = *self.settings;
+        let buffered =
+            self.in_flight().saturating_sub(self.progress.running + self.buffer.ledger.window_messages());
+        let acks_keep_up = self.finished.len() <= read_ahead / 2;
+        // Wait until half a batch is free, to keep reads large. Read past it only to find other
+        // keys for idle handlers.
+        let messages = if buffered <= read_ahead / 2 {
+            read_ahead - buffered
+        } else if has_idle_handlers && acks_keep_up && self.buffer.needs_other_keys() {
+            read_ahead.min(max_buffered.saturating_sub(buffered))
+        } else {
+            return 0;
+        };
+        messages.min(self.buffer.room_for(self.message_size))
+    }
+
+    /// Buffers the result of a read or claim. `has_unread` says that it stopped before the shard's end.
+    pub(crate) fn finish_read(&mut self, slots: Vec<Slot>, has_unread: bool) {
+        self.expected_until[Lane::Fresh] = Duration::ZERO;
+        self.push(slots);
+        self.buffer.set_has_unread(has_unread);
+    }
+
+    /// Buffers messages that were read or claimed.
+    pub(crate) fn push(&mut self, slots: Vec<Slot>) {
+        if let Some(largest) = slots.iter().map(|slot| slot.entry.size).max() {
+            self.message_size = largest.max(self.message_size / 8);
+        }
+        for slot in slots {
+            let entry = Arc::clone(&slot.entry);
+            if self.skips.was_skipped(entry.position) || !self.tracked_ids.insert(entry.position) {
+                continue;
+            }
+            let only_group = entry.reserved(envelope::ONLY_GROUP);
+            if only_group.is_some_and(|group| group != self.settings.consumer_group.as_bytes()) {
+                self.finished.push(entry.position);
+                continue;
+            }
+            let key = match self.settings.order {
+                Order::Key => entry.key(),
+                Order::Shard => None,
+            };
+            self.buffer.push(key, slot);
+        }
+    }
+
+    /// Returns whether a pending message is neither in flight, parked nor retained.
+    pub(crate) fn may_claim(&self, id: EntryId) -> bool {
+        !self.tracked_ids.contains(&id) && !self.is_retained(id)
+    }
+
+    /// Returns whether a handler outside the buffer may be running for the message.
+    fn is_retained(&self, id: EntryId) -> bool {
+        self.buffer.running_elsewhere().contains_key(&id)
+            || self.retained_calls.values().flat_map(RetainedCall::ids).any(|retained| retained == id)
+    }
+
+    /// See [`Buffer::set_overdue`].
+    pub(crate) fn set_overdue(&mut self, overdue: &Arc<OverdueKeys>, added: &[Arc<[u8]>]) {
+        self.buffer.set_overdue(overdue, self.index, added);
+    }
+
+    /// Like [`Self::clear`], but the running messages become [`Self::retained_calls`].
+    pub(crate) fn retain_running(&mut self) {
+        self.retained_calls = self.buffer.retain_handed_out();
+        self.clear();
+    }
+
+    /// Returns when the last of the messages that are still running was handed out.
+    pub(crate) fn newest_running_since(&self) -> Option<Duration> {
+        let retained = self.retained_calls.values().filter(|call| call.is_running());
+        retained.map(|call| call.running_since).chain(self.buffer.newest_running_since()).max()
+    }
+
+    /// See [`Scheduler::plan_fetch`](super::Scheduler::plan_fetch).
+    pub(super) fn plan_fetch(&mut self, max: usize, has_room_for_large_retry: bool) -> FetchPlan {
+        // Handlers must not get far ahead of the acknowledgements.
+        let max = if self.finished.len() > self.settings.read_ahead { 0 } else { max };
+        self.buffer.plan_fetch(max, has_room_for_large_retry)
+    }
+
+    /// Takes in the messages of `plan` that are still pending, in its order.
+    pub(crate) fn finish_fetch(&mut self, plan: &FetchPlan, fetched: Vec<Slot>) {
+        if plan.pool == Pool::Window {
+            self.expected_until[Lane::Backlog] = Duration::ZERO;
+        }
+        for id in self.buffer.finish_fetch(plan, fetched) {
+            self.tracked_ids.remove(&id);
+        }
+    }
+
+    /// Passes the messages of a ready queue to `hand_out`, with whether each is the first one, for as
+    /// long as `batch` accepts them. Returns whether there were any.
+    pub(super) fn take(
+        &mut self,
+        queue_id: QueueId,
+        batch: &mut Batch,
+        now: Duration,
+        mut hand_out: impl FnMut(Slot, bool),
+    ) -> bool {
+        let progress = &mut self.progress;
+        let mut is_first = true;
+        self.buffer.take(queue_id, batch, now, |slot| {
+            progress.running += 1;
+            progress.handled_at = now;
+            progress.last_delivered = progress.last_delivered.max(Some(slot.entry.position));
+            hand_out(slot, std::mem::take(&mut is_first));
+        })
+    }
+
+    /// Applies the result for a message from [`Self::take`].
+    pub(super) fn settle(&mut self, queue_id: QueueId, settlement: Settlement, now: Duration) {
+        self.progress.running -= 1;
+        self.progress.handled_at = now;
+        if let Some(call) = self.retained_calls.get_mut(&queue_id) {
+            call.settle(settlement.slot, settlement.disposition);
+            return self.ended_retained_calls.extend((!call.is_running()).then_some(queue_id));
+        }
+        self.buffer.settle(queue_id, settlement, now, &mut self.finished);
+        for (id, cause) in self.skips.take_deferred(queue_id) {
+            self.remove(queue_id, id, cause);
+        }
+    }
+
+    /// Notes that a call of `lane` has ended, and that Redis may have the lane's next messages.
+    pub(super) fn expect_more(&mut self, lane: Lane, now: Duration) {
+        let is_expected = match lane {
+            Lane::Fresh => self.buffer.has_unread(),
+            Lane::Backlog => self.buffer.needs_fetch_into(Pool::Window),
+            Lane::Retry => false,
+        };
+        if is_expected {
+            self.expected_until[lane] = now + REPLY_WAIT;
+        }
+    }
+
+    /// Returns whether the next messages of `lane` are about to arrive from Redis.
+    pub(super) fn expects(&self, lane: Lane, now: Duration) -> bool {
+        let can_ask = || match lane {
+            // Acknowledgements that are in flight make room.
+            Lane::Fresh => self.room_to_read(true) > 0 || !self.finished.is_empty(),
+            Lane::Backlog | Lane::Retry => !self.buffer.ledger.pools[Pool::Window].is_fetch_waiting,
+        };
+        now < self.expected_until[lane] && can_ask()
+    }
+
+    /// Returns whether delaying the acknowledgements would collect no more, or more than one read brings.
+    ///
+    /// Each acknowledgement makes room for a read of its own size, so an earlier one makes both smaller.
+    pub(crate) fn is_ack_due(&self) -> bool {
+        self.finished.len() >= self.settings.read_ahead || self.buffer.bytes() == 0
+    }
+
+    /// Returns the finished messages, which stay in flight until [`Self::acknowledged`].
+    pub(crate) fn unacknowledged(&self) -> &[EntryId] {
+        &self.finished
+    }
+
+    /// Removes the first `count` finished messages. `last` is the highest ID acknowledged, if any.
+    pub(crate) fn acknowledged(&mut self, count: usize, last: Option<EntryId>) {
+        for id in self.finished.drain(..count) {
+            self.tracked_ids.remove(&id);
+        }
+        if self.tracked_ids.capacity() > MIN_SHRINK_CAPACITY.max(self.tracked_ids.len() * 8) {
+            self.tracked_ids.shrink_to_fit();
+        }
+        self.progress.last_acknowledged = self.progress.last_acknowledged.max(last);
+    }
+
+    /// Returns the number of messages that are buffered, being processed or being acknowledged.
+    pub(crate) fn in_flight(&self) -> usize {
+        self.tracked_ids.len() - self.buffer.parked()
+    }
+
+    /// Forgets the unfinished messages.
+    pub(crate) fn clear(&mut self) {
+        self.tracked_ids = self.finished.iter().copied().collect();
+        self.expected_until = PerLane::default();
+        self.buffer.clear();
+    }
+
+    /// Forgets all messages. Running ones keep their keys waiting, but their results are discarded.
+    pub(crate) fn start_over(&mut self) {
+        self.buffer.start_over();
+        self.finished.clear();
+        self.tracked_ids.clear();
+        // Redis lists the skips that it has kept. A message that was found not pending may be read again.
+        self.skips = Skips::default();
+        for call in self.retained_calls.values_mut() {
+            call.discards_results = true;
+        }
+    }
+
+    /// Forgets the [awaited](Buffer::awaited) message, if it still is `id`.
+    pub(crate) fn remove_awaited(&mut self, id: EntryId) {
+        if self.buffer.remove_awaited(id) {
+            self.tracked_ids.remove(&id);
+        }
+    }
+
+    /// Has skipped messages acknowledged, and returns those whose skip is new. One that is handed out is
+    /// acknowledged after its attempt. A retained one is ignored, so it has to be passed again.
+    pub(crate) fn skip(&mut self, ids: impl Iterator<Item = EntryId>, now: Duration) -> Vec<EntryId> {
+        self.skips.expire(now);
+        let mut new_skips = Vec::new();
+        for id in ids {
+            if self.is_retained(id) {
+                continue;
+            }
+            if self.skips.add(id, now) {
+                new_skips.push(id);
+            }
+            if let Some(queue_id) = self.buffer.queue_of(id) {
+                self.remove(queue_id, id, Cause::Skipped);
+            } else if self.tracked_ids.insert(id) {
+                self.finished.push(id);
+            }
+        }
+        new_skips
+    }
+
+    /// Has messages from [`Buffer::next_to_skip`] acknowledged.
+    pub(crate) fn finish_skipped(&mut self, queue_id: QueueId, ids: impl Iterator<Item = EntryId>) {
+        for id in ids {
+            self.remove(queue_id, id, Cause::Skipped);
+        }
+    }
+
+    /// Returns some of the messages that wait for a retry: the oldest, and other ones in each `round`.
+    pub(crate) fn retried_messages(&self, round: usize) -> BTreeMap<EntryId, QueueId> {
+        let mut retried: Vec<_> = self.buffer.retried().collect();
+        retried.sort_unstable();
+        let (oldest, others) = retried.split_at(retried.len().min(MAX_REPORTED_KEYS));
+        let pages = others.len().div_ceil(CHECKS_PER_ROUND).max(1);
+        let page = others.chunks(CHECKS_PER_ROUND).nth(round % pages).unwrap_or_default();
+        oldest.iter().chain(page).copied().collect()
+    }
+
+    /// Lets go of [retried messages](Self::retried_messages) that are no longer pending.
+    pub(crate) fn forget(&mut self, messages: BTreeMap<EntryId, QueueId>) {
+        for (id, queue_id) in messages {
+            self.remove(queue_id, id, Cause::NotPending);
+        }
+    }
+
+    /// Takes a message out of the buffer, now or when its attempt has ended.
+    fn remove(&mut self, queue_id: QueueId, id: EntryId, cause: Cause) {
+        match (self.buffer.remove(queue_id, id), cause) {
+            (Removal::Removed, Cause::Skipped) => self.finished.push(id),
+            // Do not acknowledge: if a failover lost the delivery, Redis delivers the message again, and
+            // an `XACK` would drop it.
+            (Removal::Removed, Cause::NotPending) => drop(self.tracked_ids.remove(&id)),
+            (Removal::HandedOut, _) => self.skips.defer(queue_id, id, cause),
+            (Removal::Absent, _) => {}
+        }
+    }
+
+    /// Returns whether the shard has a message that an operator could want to remove.
+    pub(crate) fn has_unfinished(&self) -> bool {
+        !self.tracked_ids.is_empty() || !self.buffer.running_elsewhere().is_empty() || !self.skips.is_empty()
+    }
+
+    /// Counts the failing keys, if there are any.
+    pub(crate) fn failing_keys(&self, now: Duration) -> Option<FailingKeys> {
+        let times: Vec<Duration> = self.buffer.failing_times(now).collect();
+        let longest_ms = u64::try_from(times.iter().max()?.as_millis()).unwrap_or(u64::MAX);
+        Some(FailingKeys { count: times.len() as u64, longest_ms })
+    }
+}

@@ -1,0 +1,357 @@
+//! Shares and rates, with default options and a round trip to Redis of 1 ms.
+
+use std::time::Duration;
+
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+
+use super::handler::Call;
+use super::measure::{
+    BATCHES, FIRST_HEALTHY_KEY, backlog, failing_keys, is_healthy, light_traffic, without_backoff, world,
+};
+use super::workload::{Message, Setup, millis, seconds};
+use crate::model::retry::RetryPolicy;
+use crate::model::settings::Order;
+
+#[test]
+fn healthy_messages_wait_for_one_timeout_at_most() {
+    // A single handler needs a few turns for the backlog that has built up during the first attempts.
+    for (keys, concurrency, catch_up_time) in [(120, 16, Duration::ZERO), (10, 1, seconds(15))] {
+        let messages = failing_keys(keys, seconds(5)).chain(light_traffic(seconds(300)));
+        let mut world = world(Setup { concurrency, ..Setup::default() }, messages);
+        world.run_until(seconds(300));
+        let first_failure =
+            |key| world.calls_with(|message| message.key == Some(key)).next().unwrap().ends_at;
+        let wait = world.longest_healthy_wait((0..keys).map(first_failure).max().unwrap() + catch_up_time);
+        println!("{keys} keys that time out, {concurrency} handlers: healthy messages wait {wait:?}");
+        assert!(wait <= millis(5_500));
+    }
+}
+
+#[test]
+pub(super) fn retry_does_not_wait_for_a_backlog() {
+    for concurrency in [16, 1] {
+        let failing_once = Message { fails_until: millis(200), ..Message::new(0, millis(50)) };
+        let messages = backlog(seconds(60), concurrency, millis(50));
+        let mut world =
+            world(Setup { concurrency, ..Setup::default() }, [failing_once].into_iter().chain(messages));
+        world.run_until(seconds(2));
+        let calls: Vec<&Call> = world.calls_with(|message| !is_healthy(message)).collect();
+        assert_eq!(calls.len(), 2);
+        let wait = calls[1].started_at - calls[0].ends_at;
+        println!("{concurrency} handlers: the retry starts {wait:?} after the failure");
+        assert!(wait <= millis(350));
+    }
+}
+
+#[test]
+fn slow_retry_is_not_passed_for_long_beside_many_shards_that_catch_up() {
+    const SHARDS: usize = 32;
+    let catching_up = (0..10_000).map(|index| Message {
+        fails_until: seconds(1),
+        ..Message::new(FIRST_HEALTHY_KEY + index % SHARDS, millis(10))
+    });
+    let slow =
+        Message { published_at: seconds(3), fails_until: Duration::MAX, ..Message::new(0, seconds(1)) };
+    let mut world = world(Setup { shards: SHARDS, ..without_backoff(1) }, catching_up.chain([slow]));
+    world.run_until(seconds(60));
+    let calls: Vec<&Call> = world.calls_with(|message| !is_healthy(message)).collect();
+    let wait = calls.windows(2).map(|pair| pair[1].started_at - pair[0].ends_at).max().unwrap();
+    println!("a slow retry waits {wait:?}");
+    assert!(wait <= seconds(15));
+}
+
+#[test]
+fn lanes_share_the_handlers_four_to_one_to_one() {
+    const FIRST_BUSY_KEY: usize = 1_000;
+    let period = seconds(20)..seconds(40);
+    for concurrency in [1, 16] {
+        for (fresh_time, other_time) in [(50, 50), (50, 200), (200, 50)] {
+            // Real handlers do not all return at the same instant.
+            let mut rng = StdRng::seed_from_u64(0);
+            let vary = |message: Message| Message {
+                handling_time: message.handling_time.mul_f64(rng.random_range(0.5..1.5)),
+                ..message
+            };
+            let busy_keys = concurrency * 2;
+            let busy = (0..busy_keys * 200)
+                .map(|index| Message::new(FIRST_BUSY_KEY + index % busy_keys, millis(other_time)));
+            let fresh = backlog(period.end, concurrency, millis(fresh_time)).map(vary);
+            let messages = failing_keys(concurrency * 4, millis(other_time)).chain(busy).chain(fresh);
+            let mut world = world(without_backoff(concurrency), messages);
+            world.run_until(period.end);
+            let keys = [FIRST_HEALTHY_KEY..usize::MAX, FIRST_BUSY_KEY..FIRST_HEALTHY_KEY, 0..FIRST_BUSY_KEY];
+            let sixths = keys.map(|keys| {
+                let used = world.handlers_used(&period, |message| keys.contains(&message.key.unwrap()));
+                used / concurrency as f64 * 6.0
+            });
+            println!("{concurrency} handlers, {fresh_time} ms and {other_time} ms: {sixths:.2?}");
+            assert!(sixths[0] >= 3.8 && sixths[1] >= 0.9 && sixths[2] >= 0.9);
+        }
+    }
+}
+
+#[test]
+pub(super) fn handlers_that_outrun_redis_keep_their_turn() {
+    // Few keys become busy, and wait for the fetcher. Many stay fresh, and wait for the reader.
+    for keys in [1, 10_000] {
+        let quick = (0..10_000)
+            .map(|index| Message::new(FIRST_HEALTHY_KEY + index % keys, Duration::from_micros(200)));
+        let setup = Setup { shards: 1, round_trip: millis(20), ..without_backoff(1) };
+        let mut world = world(setup, failing_keys(3, seconds(2)).chain(quick));
+        world.run_until(seconds(20));
+        assert_eq!(world.calls_with(is_healthy).count(), 10_000, "{keys} keys");
+    }
+}
+
+#[test]
+fn no_handler_waits_for_a_read_for_which_there_is_no_room() {
+    let message = |number: usize| Message {
+        key: number.is_multiple_of(2).then_some(number),
+        ..Message::new(number, millis(100))
+    };
+    let mut world = world(Setup { shards: 1, concurrency: 1, ..Setup::default() }, (0..1_000).map(message));
+    let period = seconds(5)..seconds(20);
+    world.run_until(period.end);
+    assert!(world.handlers_used(&period, |_| true) >= 0.99);
+}
+
+#[test]
+fn lane_owes_nothing_after_the_handlers_were_idle() {
+    let long_retry = Message { fails_once: true, ..Message::new(1, seconds(60)) };
+    let failing_once = Message { fails_once: true, ..Message::new(0, millis(50)) };
+    let later = [failing_once].into_iter().chain(backlog(seconds(10), 1, millis(50)));
+    let later = later.map(|message| Message { published_at: seconds(200), ..message });
+    let mut world = world(Setup { concurrency: 1, ..Setup::default() }, later.chain([long_retry]));
+    world.run_until(seconds(201));
+    assert_eq!(world.calls_with(|message| message.key == Some(0)).count(), 2);
+}
+
+#[test]
+fn one_lane_alone_gets_all_handlers_that_it_may_use() {
+    let period = seconds(2)..seconds(5);
+    for concurrency in [1, 16] {
+        let fresh: Vec<Message> = backlog(seconds(6), concurrency, millis(20)).collect();
+        let busy = (0..6_000).map(|index| Message::new(index % 36, millis(20))).collect();
+        let failing = failing_keys(64, millis(20)).collect();
+        for (messages, handlers) in
+            [(fresh, concurrency), (busy, concurrency), (failing, concurrency.min(12))]
+        {
+            let mut world = world(without_backoff(concurrency), messages);
+            world.run_until(period.end);
+            let used = world.handlers_used(&period, |_| true);
+            assert!((used / handlers as f64 - 1.0).abs() <= 0.01, "{used} of {handlers} handlers");
+        }
+    }
+}
+
+#[test]
+fn hung_fresh_handler_does_not_starve_fresh_keys() {
+    let hung = Message::new(FIRST_HEALTHY_KEY - 1, seconds(20));
+    let others = failing_keys(16, millis(20)).chain(backlog(seconds(30), 4, millis(20)));
+    let mut world = world(without_backoff(4), [hung].into_iter().chain(others));
+    world.run_until(seconds(30));
+    let while_hung = world.handlers_used(&(seconds(5)..seconds(20)), is_healthy);
+    let afterwards = world.handlers_used(&(seconds(20)..seconds(25)), is_healthy);
+    println!("fresh keys use {while_hung:.2} of 3 handlers, and then {afterwards:.2} of 4");
+    assert!(while_hung >= 2.3 && afterwards >= 2.9);
+}
+
+#[test]
+fn busy_keys_are_parked_and_keep_their_rate() {
+    let period = seconds(1)..seconds(10);
+    for concurrency in [1, 16] {
+        for keys in 1..=3_usize {
+            let busy = (0..20_000).map(|index| Message::new(index % keys, millis(5)));
+            let setup = Setup { shards: 1, concurrency, ..Setup::default() };
+            let mut world = world(setup, busy.chain(light_traffic(period.end)));
+            world.run_until(period.end);
+            let parked_at = world.first_parked_at.unwrap();
+            let wait = world.longest_healthy_wait(seconds(4));
+            let rate =
+                world.handlers_used(&period, |message| !is_healthy(message)) / keys.min(concurrency) as f64;
+            println!(
+                "{keys} keys, {concurrency} handlers: parked at {parked_at:?}, {rate:.3}, others wait {wait:?}"
+            );
+            assert!(parked_at <= millis(1_600) && wait <= millis(20) && rate >= 0.9);
+        }
+    }
+}
+
+/// The busy keys get half as much again as the handlers can do, so their backlog grows from nothing.
+#[test]
+fn growing_backlog_of_slow_keys_does_not_delay_others() {
+    let period = seconds(5)..seconds(80);
+    // The last value is the number of healthy messages for each message of a busy key.
+    for (keys, concurrency, healthy) in [(1, 1, 1), (1, 1, 2), (1, 1, 20), (3, 1, 2), (6, 4, 2), (7, 1, 2)] {
+        let interval = millis(100) / concurrency as u32;
+        let count = period.end.div_duration_f64(interval) as usize;
+        let busy = (0..count).map(|index| Message {
+            published_at: interval * index as u32,
+            ..Message::new(index % keys, millis(150))
+        });
+        let others = (0..count * healthy).map(|index| Message {
+            published_at: interval * index as u32 / healthy as u32,
+            ..Message::new(FIRST_HEALTHY_KEY + index % 40, Duration::from_micros(100))
+        });
+        let mut world = world(Setup { shards: 1, concurrency, ..Setup::default() }, busy.chain(others));
+        world.run_until(period.end);
+        let wait = world.longest_healthy_wait(period.start);
+        let rate = world.handlers_used(&period, |message| !is_healthy(message)) / concurrency as f64;
+        println!(
+            "{keys} keys, {concurrency} handlers, {healthy} others each: {rate:.3}, others wait {wait:?}"
+        );
+        assert!(wait <= millis(2_500) && rate >= 0.9);
+    }
+}
+
+/// Slow keys with a growing backlog, beside quick keys that need a fifth of one handler.
+#[derive(Clone, Copy, Debug)]
+struct MixedTraffic {
+    shards: usize,
+    concurrency: usize,
+    slow_keys: usize,
+    quick_keys: usize,
+}
+
+impl MixedTraffic {
+    const LENGTH: Duration = seconds(70);
+    /// With fewer quick keys than shards, the slow keys have shards of their own.
+    const CASES: [Self; 6] = [
+        MixedTraffic { shards: 12, concurrency: 1, slow_keys: 1, quick_keys: 1 },
+        MixedTraffic { shards: 12, concurrency: 1, slow_keys: 1, quick_keys: 50 },
+        MixedTraffic { shards: 12, concurrency: 1, slow_keys: 3, quick_keys: 5 },
+        MixedTraffic { shards: 12, concurrency: 4, slow_keys: 6, quick_keys: 3 },
+        MixedTraffic { shards: 4, concurrency: 1, slow_keys: 1, quick_keys: 1_000 },
+        MixedTraffic { shards: 1, concurrency: 1, slow_keys: 1, quick_keys: 10 },
+    ];
+
+    /// Fails every call until `recovery`, and checks the waits and the rate from `measured_from` on.
+    fn check(self, recovery: Duration, measured_from: Duration) {
+        let MixedTraffic { shards, concurrency, slow_keys, quick_keys } = self;
+        let every = |interval: Duration| {
+            (0..).map(move |index| interval * index).take_while(|time| *time < Self::LENGTH).enumerate()
+        };
+        let slow = every(millis(200) / concurrency as u32).map(|(index, published_at)| Message {
+            published_at,
+            ..Message::new(index % slow_keys, millis(300))
+        });
+        let quick = every(millis(10)).map(|(index, published_at)| Message {
+            published_at,
+            route: slow_keys + index % quick_keys,
+            ..Message::new(FIRST_HEALTHY_KEY + index % quick_keys, millis(2))
+        });
+        let messages = slow.chain(quick).map(|message| Message { fails_until: recovery, ..message });
+        let mut world = world(Setup { shards, concurrency, ..Setup::default() }, messages);
+        world.run_until(Self::LENGTH);
+
+        let wait = world.longest_healthy_wait(measured_from);
+        let slow_handlers =
+            world.handlers_used(&(measured_from..Self::LENGTH), |message| !is_healthy(message));
+        println!("{self:?}: slow keys use {slow_handlers:.2} handlers, others wait {wait:?}");
+        assert!(wait <= millis(2_500));
+        assert!(slow_handlers >= concurrency as f64 - 0.25);
+    }
+}
+
+#[test]
+fn slow_busy_keys_do_not_delay_other_shards() {
+    for traffic in MixedTraffic::CASES {
+        traffic.check(Duration::ZERO, seconds(5));
+    }
+}
+
+#[test]
+fn keys_catch_up_after_an_outage_beside_slow_busy_keys() {
+    for traffic in MixedTraffic::CASES {
+        traffic.check(seconds(10), seconds(50));
+    }
+}
+
+/// The slow key has less work, so the quick one gets only its part of the fair turns.
+#[test]
+pub(super) fn busy_keys_share_time_rather_than_calls() {
+    let slow = (0..100).map(|_| Message::new(0, millis(300)));
+    let quick = (0..5_000).map(|_| Message::new(FIRST_HEALTHY_KEY, millis(10)));
+    let mut world = world(Setup { concurrency: 1, ..Setup::default() }, slow.chain(quick));
+    let period = seconds(2)..seconds(20);
+    world.run_until(period.end);
+    let share = world.handlers_used(&period, is_healthy);
+    // With equally many calls, it would be a thirtieth at most.
+    assert!((0.25..=0.55).contains(&share), "{share}");
+}
+
+#[test]
+fn busy_shard_does_not_delay_other_shards_in_shard_order() {
+    let busy = (0..1_000).map(|key| Message { route: 0, ..Message::new(key, millis(300)) });
+    let others = (0..2_000).map(|index| Message {
+        published_at: millis(10) * index,
+        route: 1,
+        ..Message::new(FIRST_HEALTHY_KEY, millis(5))
+    });
+    let mut world =
+        world(Setup { concurrency: 1, order: Order::Shard, ..Setup::default() }, busy.chain(others));
+    world.run_until(seconds(20));
+    let wait = world.longest_healthy_wait(seconds(5));
+    assert!(wait <= millis(650), "{wait:?}");
+    assert_eq!(world.first_parked_at, None, "parking would let the reader find no other key");
+}
+
+#[test]
+fn backlog_of_quick_calls_is_read_once() {
+    let mut rng = StdRng::seed_from_u64(0);
+    for (keys, shards) in [(36, 12), (5_000, 1)] {
+        let messages = (0..10_000).map(|_| Message::new(rng.random_range(0..keys), millis(1)));
+        let mut world = world(Setup { shards, ..Setup::default() }, messages);
+        world.run_to_end();
+        assert_eq!(world.first_parked_at, None, "{keys} keys");
+    }
+}
+
+#[test]
+fn popular_key_that_keeps_up_is_not_parked() {
+    for (concurrency, limits) in [(16, Setup::default().limits), (1, BATCHES)] {
+        let key = |index: usize| if index.is_multiple_of(25) { 0 } else { 1 + index % 1_000 };
+        let messages = (0..5_000).map(|index| Message {
+            published_at: millis(2) * index as u32,
+            ..Message::new(key(index), millis(20))
+        });
+        let mut world = world(Setup { shards: 1, concurrency, limits, ..Setup::default() }, messages);
+        world.run_to_end();
+        assert_eq!(world.first_parked_at, None, "{concurrency} handlers, {limits:?}");
+    }
+}
+
+#[test]
+fn failing_batch_ends_with_the_faulty_message_alone() {
+    for (keys, concurrency) in [(1, 1), (7, 4), (1_000, 1), (1_000, 16)] {
+        let faulty = [37, 38, 512];
+        let message = |number: usize| Message {
+            fails_until: if faulty.contains(&number) { Duration::MAX } else { Duration::ZERO },
+            ..Message::new(number % keys, millis(20))
+        };
+        let retries = RetryPolicy { max_deliveries: Some(3), ..Setup::default().retries };
+        let setup = Setup { concurrency, limits: BATCHES, retries, ..Setup::default() };
+        let mut world = world(setup, (0..1_000).map(message));
+        world.run_to_end();
+        world.dead_letters.sort_unstable();
+        assert_eq!(world.dead_letters, faulty);
+        let failures: u64 = world.attempts.iter().map(|attempts| attempts.failures()).sum();
+        assert_eq!(failures, 9);
+        println!("{keys} keys, {concurrency} handlers: {} calls in {:?}", world.calls.len(), world.now);
+    }
+}
+
+#[test]
+pub(super) fn batches_recover_from_an_outage() {
+    let recovery = seconds(15);
+    for (concurrency, handling_time) in [(1, 20), (1, 1), (16, 20)] {
+        let message = |key| Message { fails_until: recovery, ..Message::new(key, millis(handling_time)) };
+        let mut world =
+            world(Setup { concurrency, limits: BATCHES, ..Setup::default() }, (0..5_000).map(message));
+        world.run_to_end();
+        let calls = world.calls.iter().filter(|call| call.ends_at >= recovery).count();
+        println!("{concurrency} handlers of {handling_time} ms: {calls} calls, done at {:?}", world.now);
+        assert!(calls <= 250);
+    }
+}

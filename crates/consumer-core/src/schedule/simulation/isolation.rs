@@ -1,0 +1,294 @@
+//! A healthy key does not wait for another key's trouble.
+//!
+//! Each scenario has one regular case. `make parking` also runs it with other numbers of keys, shards
+//! and handlers, with batches and with the pull API.
+
+use std::time::Duration;
+
+use super::measure::{BATCHES, FIRST_HEALTHY_KEY, failing_keys, is_healthy, world};
+use super::workload::{Message, Setup, millis, seconds};
+use super::world::World;
+use crate::model::retry::{AttemptEnd, RetryPolicy};
+
+const QUICK_CALL: Duration = millis(5);
+
+fn setup(shards: usize, concurrency: usize) -> Setup {
+    let setup = Setup::default();
+    let retries = RetryPolicy { max_delay: seconds(3), ..setup.retries };
+    Setup { shards, concurrency, retries, share: (64 << 20) / shards, ..setup }
+}
+
+/// Returns quick messages for `keys` healthy keys, one per `interval` during `length`.
+fn healthy_traffic(keys: usize, interval: Duration, length: Duration) -> impl Iterator<Item = Message> {
+    let count = length.div_duration_f64(interval) as usize;
+    (0..count).map(move |index| Message {
+        published_at: interval * index as u32,
+        ..Message::new(FIRST_HEALTHY_KEY + index % keys, QUICK_CALL)
+    })
+}
+
+/// Returns a backlog of quick messages, in which the keys alternate.
+fn busy_keys(keys: usize, messages_per_key: usize) -> impl Iterator<Item = Message> {
+    (0..keys * messages_per_key).map(move |index| Message::new(index % keys, QUICK_CALL))
+}
+
+/// Returns five messages a second for one healthy key. The one that is published `at` fails once.
+fn key_that_fails_once(at: Duration, length: Duration) -> impl Iterator<Item = Message> {
+    healthy_traffic(1, millis(200), length)
+        .map(move |message| Message { fails_once: message.published_at == at, ..message })
+}
+
+/// Returns a time by which each of the `keys` that time out has failed in a call of its own.
+fn all_have_failed(setup: &Setup, keys: usize, timeout: Duration) -> Duration {
+    // Retries take a fifth of the time while the first attempts run.
+    timeout.mul_f64(keys.div_ceil(setup.concurrency) as f64 * 1.4 + 1.0)
+}
+
+/// Checks that no healthy message that was published at `since` or later has waited for more than `max`.
+#[track_caller]
+fn assert_healthy_wait(world: &World, since: Duration, max: Duration, case: &str) {
+    let wait = world.longest_healthy_wait(since);
+    let Setup { shards, concurrency, limits, is_pull, .. } = world.setup;
+    let case = format!("{case}; {shards} shards, {concurrency} handlers, {limits:?}, pull: {is_pull}");
+    println!("healthy keys wait {wait:?} from {since:?}: {case}");
+    assert!(wait <= max, "healthy keys wait {wait:?}: {case}");
+}
+
+fn fail_once_beside_timeouts(setup: Setup, keys: usize, timeout: Duration) {
+    let fails_at = seconds(all_have_failed(&setup, keys, timeout).as_secs()) + timeout;
+    let end = fails_at + timeout * 6;
+    let mut world = world(setup, failing_keys(keys, timeout).chain(key_that_fails_once(fails_at, end)));
+    world.run_until(end);
+    assert!(
+        world
+            .attempts
+            .iter()
+            .zip(&world.messages)
+            .any(|(attempts, message)| message.fails_once && attempts.count > 0)
+    );
+    let case = format!("one failure beside {keys} keys that time out after {timeout:?}");
+    assert_healthy_wait(&world, fails_at, timeout * 2, &case);
+    assert_healthy_wait(&world, fails_at + timeout * 2, seconds(1), &case);
+}
+
+fn wait_beside_timeouts(setup: Setup, keys: usize, timeout: Duration) {
+    let since = all_have_failed(&setup, keys, timeout);
+    let end = since + timeout * 6;
+    let mut world = world(setup, failing_keys(keys, timeout).chain(healthy_traffic(30, millis(100), end)));
+    world.run_until(end);
+    assert_healthy_wait(&world, since, millis(100), &format!("{keys} keys that time out after {timeout:?}"));
+}
+
+fn wait_beside_busy_keys(setup: Setup, keys: usize, messages_per_key: usize) {
+    // Each key shows that it is busy by using half a second. The reader then has to pass its backlog.
+    let until_busy = millis(500) * keys.div_ceil(setup.concurrency.min(keys)) as u32;
+    let until_read = setup.round_trip * (keys * messages_per_key / 32) as u32;
+    let since = (until_busy + until_read) * 2 + seconds(1);
+    let end = since + seconds(2);
+    let messages = busy_keys(keys, messages_per_key).chain(healthy_traffic(30, millis(17), end));
+    let mut world = world(setup, messages);
+    world.run_until(end);
+    let longest_call = if setup.is_serial { QUICK_CALL * setup.limits.messages as u32 } else { QUICK_CALL };
+    assert_healthy_wait(&world, since, longest_call * 2 + millis(50), &format!("{keys} busy keys"));
+    let busy_calls = world.calls_with(|message| !is_healthy(message));
+    let handled: usize = busy_calls.map(|call| call.numbers.len()).sum();
+    assert!(handled < keys * messages_per_key, "the backlog has ended too soon to prove anything");
+}
+
+fn keep_up_beside_a_busy_key(setup: Setup, healthy_keys: usize, busy_call: Duration) {
+    let end = seconds(30);
+    let backlog = end.div_duration_f64(busy_call) as usize;
+    let busy = (0..backlog).map(|_| Message::new(0, busy_call));
+    let sixty_percent = healthy_traffic(healthy_keys, QUICK_CALL * 10 / 6, end);
+    let mut world = world(setup, busy.chain(sixty_percent));
+    world.run_until(end);
+    let longest_call = busy_call * setup.limits.messages as u32;
+    let case = format!("{healthy_keys} keys that need 60% beside calls of {busy_call:?}");
+    assert_healthy_wait(&world, seconds(20), longest_call * 2 + millis(50), &case);
+}
+
+fn share_with_timeouts(setup: Setup, keys: usize, timeout: Duration) {
+    let since = all_have_failed(&setup, keys, timeout) + timeout;
+    let period = since..since + timeout * 10;
+    let backlog = period.end.div_duration_f64(QUICK_CALL) as usize;
+    let busy = (0..backlog).map(|_| Message::new(FIRST_HEALTHY_KEY, QUICK_CALL));
+    let mut world = world(setup, failing_keys(keys, timeout).chain(busy));
+    world.run_until(period.end);
+    let share = world.handlers_used(&period, is_healthy);
+    println!("a busy key gets {share:.2} handlers beside {keys} keys that time out after {timeout:?}");
+    assert!((0.42..=0.58).contains(&share), "{share}");
+}
+
+/// The healthy key needs 40% of a handler, and falls behind while the busy keys are being found.
+///
+/// Each of those has 20 s of work, which was published at one message per `interval`.
+fn catch_up_beside_busy_keys(setup: Setup, keys: usize, interval: Duration) {
+    let call = millis(50);
+    let busy = (0..keys * 400).map(|index| Message {
+        published_at: interval * (index / keys) as u32,
+        ..Message::new(index % keys, call)
+    });
+    let until_busy = millis(500) * keys.div_ceil(setup.concurrency) as u32;
+    // With half of one handler, it needs four seconds to make up for each second of waiting.
+    let since = until_busy * 5 + seconds(10);
+    let end = since + seconds(5);
+    let steady =
+        healthy_traffic(1, call, end).map(|message| Message { handling_time: millis(20), ..message });
+    let mut world = world(setup, busy.chain(steady));
+    world.run_until(end);
+    let case = format!("steady traffic beside {keys} keys with a message every {interval:?}");
+    assert_healthy_wait(&world, since, millis(500), &case);
+}
+
+#[test]
+pub(super) fn key_with_steady_traffic_catches_up_beside_busy_keys() {
+    catch_up_beside_busy_keys(setup(12, 1), 7, Duration::ZERO);
+    catch_up_beside_busy_keys(setup(12, 4), 40, Duration::ZERO);
+}
+
+#[test]
+pub(super) fn key_that_fails_once_catches_up_beside_keys_that_time_out() {
+    fail_once_beside_timeouts(setup(12, 16), 40, seconds(10));
+}
+
+#[test]
+pub(super) fn keys_that_time_out_leave_handlers_for_the_others() {
+    wait_beside_timeouts(setup(12, 16), 40, seconds(10));
+    wait_beside_timeouts(Setup { is_pull: true, ..setup(12, 16) }, 40, seconds(10));
+}
+
+/// The success of the first retry doubles the size of the next batch of retries.
+#[test]
+pub(super) fn retry_shares_no_batch_with_keys_that_time_out() {
+    let timeout = seconds(10);
+    let fails_at = seconds(200);
+    let failing_once = (0..2).map(|index| Message {
+        published_at: fails_at + millis(index * 100),
+        fails_once: true,
+        ..Message::new(FIRST_HEALTHY_KEY + index as usize, QUICK_CALL)
+    });
+    let setup = Setup { limits: BATCHES, ..setup(12, 2) };
+    let mut world = world(setup, failing_keys(4, timeout).chain(failing_once));
+    world.run_until(fails_at + seconds(60));
+    for call in world.calls.iter().filter(|call| call.started_at >= fails_at) {
+        let has_healthy_message = call.numbers.iter().any(|number| is_healthy(&world.messages[*number]));
+        assert!(!has_healthy_message || call.ends_at - call.started_at < timeout, "{call:?}");
+    }
+    assert_eq!(world.oracle.unfinished.len(), 4);
+}
+
+#[test]
+pub(super) fn other_keys_pass_many_busy_ones() {
+    let end = seconds(10);
+    let messages = busy_keys(20, 5_000).chain(healthy_traffic(30, end / 600, end));
+    let mut world = world(setup(12, 16), messages);
+    world.run_until(end);
+    assert_healthy_wait(&world, Duration::ZERO, millis(1_500), "20 busy keys");
+    assert_healthy_wait(&world, seconds(2), millis(20), "20 busy keys");
+
+    wait_beside_busy_keys(setup(12, 1), 8, 500);
+}
+
+#[test]
+pub(super) fn other_keys_pass_more_busy_ones_than_a_read_has_messages() {
+    wait_beside_busy_keys(Setup { read_ahead: 16, ..setup(1, 4) }, 24, 500);
+}
+
+#[test]
+pub(super) fn other_keys_keep_up_beside_a_busy_one_on_one_handler() {
+    keep_up_beside_a_busy_key(setup(12, 1), 30, QUICK_CALL);
+}
+
+#[test]
+fn busy_key_shares_one_handler_with_keys_that_time_out() {
+    share_with_timeouts(setup(12, 1), 10, seconds(2));
+}
+
+/// An equal share among the busy keys is 2 messages a second, and the key gets 5.
+#[test]
+pub(super) fn key_that_fails_once_catches_up_beside_busy_keys() {
+    let slow_down = |message: Message| Message { handling_time: millis(20), ..message };
+    let messages = busy_keys(24, 200).chain(key_that_fails_once(seconds(30), seconds(60)));
+    let mut world = world(setup(12, 1), messages.map(slow_down));
+    world.run_until(seconds(60));
+    assert_healthy_wait(&world, seconds(35), millis(100), "one failure beside 24 busy keys");
+}
+
+#[test]
+fn other_keys_pass_the_backlogs_of_keys_that_failed_before_a_handoff() {
+    let mut messages: Vec<Message> = (0..4_000).map(|index| Message::new(index % 40, seconds(10))).collect();
+    for message in &mut messages[..40] {
+        message.fails_until = Duration::MAX;
+        message.inherited.record(AttemptEnd::Failed);
+    }
+    messages.extend(healthy_traffic(30, millis(100), seconds(10)));
+    let mut world = world(Setup { max_buffered: 128, ..setup(1, 16) }, messages);
+    world.run_until(seconds(10));
+    assert_healthy_wait(&world, Duration::ZERO, millis(200), "40 keys with inherited failures");
+}
+
+mod other_numbers {
+    use super::*;
+
+    /// Returns each combination of shards and handlers, for a handler and for the pull API.
+    fn setups(handlers: &[usize]) -> Vec<Setup> {
+        let mut setups = Vec::new();
+        for shards in [1, 12, 120] {
+            for &concurrency in handlers {
+                setups.push(setup(shards, concurrency));
+                setups.push(Setup { is_pull: true, ..setup(shards, concurrency) });
+            }
+        }
+        setups
+    }
+
+    fn with_batches(setup: Setup) -> Setup {
+        Setup { limits: BATCHES, is_serial: true, ..setup }
+    }
+
+    #[test]
+    #[ignore = "takes minutes"]
+    fn timeouts_in_other_numbers() {
+        for setup in setups(&[2, 4, 16, 160]) {
+            for (keys, timeout) in [(4, 10), (40, 1), (40, 10), (40, 100), (400, 10)] {
+                wait_beside_timeouts(setup, keys, seconds(timeout));
+                fail_once_beside_timeouts(setup, keys, seconds(timeout));
+            }
+        }
+        wait_beside_timeouts(Setup { limits: BATCHES, ..setup(12, 16) }, 40, seconds(10));
+        for setup in setups(&[1]) {
+            for (keys, timeout) in [(3, 2), (10, 2), (10, 20), (100, 2)] {
+                share_with_timeouts(setup, keys, seconds(timeout));
+            }
+        }
+    }
+
+    #[test]
+    #[ignore = "takes minutes"]
+    fn steady_traffic_beside_other_numbers() {
+        for (keys, concurrency) in [(7, 1), (20, 1), (50, 16), (200, 16)] {
+            for interval in [0, 10, 40] {
+                catch_up_beside_busy_keys(setup(12, concurrency), keys, millis(interval));
+            }
+        }
+    }
+
+    #[test]
+    #[ignore = "takes minutes"]
+    fn busy_keys_in_other_numbers() {
+        for setup in setups(&[1, 16]) {
+            for (keys, messages_per_key) in [(2, 5_000), (20, 5_000), (200, 1_000)] {
+                wait_beside_busy_keys(setup, keys, messages_per_key);
+            }
+        }
+        wait_beside_busy_keys(setup(1, 16), 1_000, 500);
+        wait_beside_busy_keys(with_batches(setup(12, 1)), 20, 5_000);
+        wait_beside_busy_keys(with_batches(setup(12, 16)), 20, 5_000);
+        for setup in setups(&[1]) {
+            for (healthy_keys, busy_call) in [(3, 5), (30, 5), (30, 300), (3_000, 1)] {
+                keep_up_beside_a_busy_key(setup, healthy_keys, millis(busy_call));
+            }
+        }
+        keep_up_beside_a_busy_key(with_batches(setup(12, 1)), 30, QUICK_CALL);
+    }
+}

@@ -1,0 +1,96 @@
+//! Keys that wait for a retry leave the other keys their memory.
+
+use std::time::Duration;
+
+use super::measure::{BATCHES, FIRST_HEALTHY_KEY, failing_keys, is_healthy, world};
+use super::workload::{Message, Setup, millis, seconds};
+use crate::model::retry::{AttemptEnd, RetryPolicy};
+
+const QUICK_CALL: Duration = millis(5);
+const MAX_BUFFER_BYTES: usize = 64 << 20;
+
+fn setup(shards: usize) -> Setup {
+    Setup { shards, share: MAX_BUFFER_BYTES / shards, ..Setup::default() }
+}
+
+/// Returns keys that have already failed, and whose every retry times out.
+fn timeouts(keys: usize, size: usize) -> impl Iterator<Item = Message> {
+    failing_keys(keys, seconds(1)).map(move |mut message| {
+        message.inherited.record(AttemptEnd::Failed);
+        Message { size, ..message }
+    })
+}
+
+fn busy_key(messages: usize) -> impl Iterator<Item = Message> {
+    (0..messages).map(|_| Message { size: 10_000, ..Message::new(FIRST_HEALTHY_KEY, QUICK_CALL) })
+}
+
+#[test]
+pub(super) fn busy_key_keeps_its_rate_beside_large_retries() {
+    let period = seconds(5)..seconds(10);
+    let declined =
+        failing_keys(2_000, millis(10)).map(|key| Message { is_declined: true, size: 1 << 20, ..key });
+    let cases: [Vec<Message>; 3] =
+        [timeouts(2_000, 100_000).collect(), timeouts(200, 20 << 20).collect(), declined.collect()];
+    for waiting in cases {
+        let case = format!("{} keys of {} bytes", waiting.len(), waiting[0].size);
+        let mut world = world(setup(4), waiting.into_iter().chain(busy_key(2_500)));
+        world.run_until(period.end);
+        let share = world.handlers_used(&period, is_healthy);
+        println!("a busy key gets {share:.2} handlers beside {case}");
+        assert!(share >= 0.8);
+    }
+}
+
+#[test]
+fn blocked_keys_do_not_shrink_the_batches_of_a_busy_key() {
+    let retries = RetryPolicy { first_delay: seconds(30), ..Setup::default().retries };
+    let blocked = timeouts(3_000, 500).map(|mut message| {
+        message.inherited.retry_at = seconds(30);
+        message
+    });
+    let setup = Setup { limits: BATCHES, is_serial: true, retries, ..setup(1) };
+    let mut world = world(setup, blocked.chain(busy_key(2_000)));
+    world.run_until(seconds(8));
+    let batch = world.calls_with(is_healthy).last().unwrap().numbers.len();
+    assert_eq!(batch, BATCHES.messages);
+}
+
+/// The messages vary in size, so that a read sometimes has more than fits.
+#[test]
+fn fresh_keys_do_not_wait_behind_large_retries() {
+    let end = seconds(15);
+    let fresh = (0..1_000).map(|index| Message {
+        published_at: seconds(5) + millis(500) * (index / 50) as u32,
+        size: if index % 500 < 450 { 500 } else { 2 << 20 },
+        ..Message::new(FIRST_HEALTHY_KEY + index, QUICK_CALL)
+    });
+    let retries = timeouts(2_000, 1 << 20)
+        .map(|message| if message.route < 1_000 { Message { size: 500, ..message } } else { message });
+    let mut world = world(setup(4), retries.chain(fresh));
+    world.run_until(end);
+    let wait = world.longest_healthy_wait(Duration::ZERO);
+    println!("fresh keys wait {wait:?}");
+    assert!(wait <= millis(500));
+}
+
+#[test]
+pub(super) fn quick_retry_is_fetched_before_those_that_time_out() {
+    let fails_at = seconds(100);
+    let failing_once =
+        Message { published_at: fails_at, fails_once: true, ..Message::new(FIRST_HEALTHY_KEY, QUICK_CALL) };
+    let mut world = world(setup(4), timeouts(1_000, 1 << 20).chain([failing_once]));
+    world.run_until(fails_at + seconds(100));
+    let wait = world.longest_healthy_wait(fails_at);
+    println!("the retry starts after {wait:?}");
+    assert!(world.calls_with(is_healthy).count() == 2 && wait <= seconds(5));
+}
+
+/// Each shard holds one retry that is larger than its share.
+#[test]
+fn large_retries_of_many_shards_leave_a_budget_for_reading() {
+    let mut world = world(setup(120), timeouts(600, 1 << 20));
+    world.run_until(seconds(5));
+    let bytes = world.scheduler.charged_bytes();
+    assert!(bytes <= MAX_BUFFER_BYTES / 2, "{bytes}");
+}

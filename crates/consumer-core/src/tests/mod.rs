@@ -1,0 +1,583 @@
+//! Tests single rules of the core in virtual time, on a Redis that loses nothing.
+//!
+//! The stream world of `rsc-simulation` tests the core under faults.
+
+mod alarms;
+mod idle;
+mod requests;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use rsc_protocol::key_list::KeyPage;
+use rsc_protocol::key_requests::KeyRequest;
+use rsc_protocol::monitoring::EntryId;
+use rsc_protocol::pending::{KeyState, ShardReport};
+use rsc_protocol::retained::RetainedKeys;
+use rsc_protocol::{AssignedShard, envelope};
+
+use super::*;
+
+const SECOND: Duration = Duration::from_secs(1);
+const TIMEOUT: Duration = Duration::from_secs(10);
+const REBALANCE_TIMEOUT: Duration = Duration::from_secs(200);
+
+/// A consumer with the shard 0, in which the message `N-0` has the Nth key.
+struct Fixture {
+    core: ConsumerCore,
+    keys: Vec<char>,
+    read: usize,
+    /// The owner's field of each session's fence.
+    owners: BTreeMap<SessionId, String>,
+    /// The last report that was stored.
+    report: String,
+    /// The last one of each session.
+    reports: BTreeMap<SessionId, String>,
+    /// The end of the consumer name that was last stored for each message, by its number.
+    stored: BTreeMap<u64, String>,
+    /// The numbers of the messages in each batch of dead letters.
+    dead_letters: Vec<Vec<u64>>,
+    /// The memory of a Redis that is full. Each batch of dead letters adds 1 MiB.
+    full_at: Option<u64>,
+    acknowledged: Vec<u64>,
+    requests: Vec<KeyRequest>,
+    key_list: KeyPages,
+    /// The messages that a former owner has left pending.
+    pending: Vec<PendingEntry>,
+    /// The session of each read.
+    reads: Vec<SessionId>,
+    /// The session of each read of the operators' requests.
+    request_reads: Vec<SessionId>,
+    /// Whether requests for the pending messages stay unanswered.
+    is_scan_held: bool,
+    /// The latest wait for a message.
+    wait: Option<RequestId>,
+    wakes_at: Option<Duration>,
+    /// The requests and callbacks that have no answer yet, because they take no time.
+    events: VecDeque<Event<'static>>,
+    /// All other actions.
+    actions: Vec<Action>,
+}
+
+#[derive(Default)]
+struct World {
+    now: Duration,
+    /// For the consumers that start from now on.
+    max_deliveries: Option<u64>,
+    handoff_wait: Option<Duration>,
+    order: Order,
+    /// Replaces the default of `max_buffer_bytes`.
+    max_buffer_bytes: Option<usize>,
+    /// The key list and the pending messages that the next consumer finds in its shard.
+    key_list: KeyPages,
+    pending: Vec<PendingEntry>,
+    process: Process,
+    consumers: BTreeMap<usize, Fixture>,
+}
+
+impl World {
+    /// Adds a consumer that reads one message for each of `keys`, and returns its number.
+    fn start(&mut self, keys: &str) -> usize {
+        let settings = Settings {
+            concurrency: 2,
+            handler_timeout: TIMEOUT,
+            max_deliveries: self.max_deliveries,
+            order: self.order,
+            max_buffer_bytes: self.max_buffer_bytes.unwrap_or(Settings::default().max_buffer_bytes),
+            handoff_wait: self.handoff_wait,
+            ..Settings::default()
+        };
+        let fixture = Fixture {
+            core: ConsumerCore::new(settings, &mut self.process),
+            keys: keys.chars().collect(),
+            read: self.pending.len(),
+            owners: BTreeMap::new(),
+            report: String::new(),
+            reports: BTreeMap::new(),
+            stored: BTreeMap::new(),
+            dead_letters: Vec::new(),
+            full_at: None,
+            acknowledged: Vec::new(),
+            requests: Vec::new(),
+            key_list: std::mem::take(&mut self.key_list),
+            pending: std::mem::take(&mut self.pending),
+            reads: Vec::new(),
+            request_reads: Vec::new(),
+            is_scan_held: false,
+            wait: None,
+            wakes_at: None,
+            events: VecDeque::new(),
+            actions: Vec::new(),
+        };
+        let number = self.consumers.len();
+        self.consumers.insert(number, fixture);
+        let membership = Membership {
+            expires_at: 1_000 * SECOND,
+            rebalance_timeout: REBALANCE_TIMEOUT,
+            ..Membership::default()
+        };
+        self.handle(number, Event::MembershipChanged(membership));
+        let shard = AssignedShard { shard_index: 0, fencing_token: None };
+        self.handle(number, Event::ShardAssigned { shard, watermarks: &Watermarks::default() });
+        number
+    }
+
+    /// Passes an event and all that follow from it at once, and returns the remaining actions.
+    fn handle(&mut self, consumer: usize, event: Event<'_>) -> Vec<Action> {
+        let fixture = self.consumers.get_mut(&consumer).unwrap();
+        fixture.handle(self.now, event, &mut self.process);
+        while let Some(event) = fixture.events.pop_front() {
+            fixture.handle(self.now, event, &mut self.process);
+        }
+        std::mem::take(&mut fixture.actions)
+    }
+
+    /// Passes every tick that a consumer asks for during `time`, and returns the actions.
+    fn wait(&mut self, consumer: usize, time: Duration) -> Vec<Action> {
+        let end = self.now + time;
+        let mut actions = Vec::new();
+        while let Some(due) = self.consumers[&consumer].wakes_at.filter(|due| *due <= end) {
+            self.now = self.now.max(due);
+            self.consumers.get_mut(&consumer).unwrap().wakes_at = None;
+            actions.extend(self.handle(consumer, Event::Tick));
+        }
+        self.now = end;
+        actions
+    }
+
+    fn ask(&mut self, consumer: usize, kind: CallKind) -> Vec<Action> {
+        let limits = BatchLimits { messages: 1, per_key: 1 };
+        self.handle(consumer, Event::HandlerFree { limits, kind, has_waited: false })
+    }
+
+    /// Returns the ticket that a free handler gets, after any preparation.
+    fn take(&mut self, consumer: usize, kind: CallKind) -> Option<Ticket> {
+        let actions = self.ask(consumer, kind);
+        match prepared(&actions) {
+            Some(call) => ticket(&self.handle(consumer, Event::HandlerReady(call))),
+            None => ticket(&actions),
+        }
+    }
+
+    fn end(&mut self, consumer: usize, ticket: Ticket, outcome: &Outcome) {
+        self.handle(consumer, Event::CallEnded { messages: &[ticket], outcome });
+    }
+
+    /// Lets the first attempt of the next message fail.
+    fn fail(&mut self, consumer: usize) {
+        let ticket = self.take(consumer, CallKind::Pull).unwrap();
+        self.end(consumer, ticket, &Outcome::Failed { error: "failed".into(), kind: FailureKind::Error });
+    }
+
+    fn stored(&self, consumer: usize) -> Vec<&str> {
+        self.consumers[&consumer].stored.values().map(String::as_str).collect()
+    }
+
+    /// Starts a call that times out and ignores that, without telling the core that it was asked to stop.
+    fn time_out(&mut self, consumer: usize) -> Ticket {
+        let ticket = self.take(consumer, CallKind::Handler).unwrap();
+        let actions = self.wait(consumer, TIMEOUT);
+        assert!(actions.iter().any(|action| matches!(action, Action::Cancel(_, Cancellation::TimedOut(_)))));
+        ticket
+    }
+}
+
+impl Fixture {
+    fn handle(&mut self, now: Duration, event: Event<'_>, process: &mut Process) {
+        let mut actions = Vec::new();
+        self.core.handle(now, event, process, &mut actions);
+        for action in actions {
+            match action {
+                Action::WakeAt(time) => self.wakes_at = Some(time),
+                Action::RunCallback(session, _) => self.events.push_back(Event::CallbackEnded(session)),
+                Action::Send(id, request) if self.is_rejected(&request) => {
+                    let error = RequestError::new(RequestErrorKind::Rejected("OOM".to_owned()), "full");
+                    self.events.push_back(Event::Answered(id, Err(error)));
+                }
+                Action::Send(id, request) if matches!(*request, Request::AwaitMessage { .. }) => {
+                    self.wait = Some(id)
+                }
+                Action::Send(_, request)
+                    if self.is_scan_held && matches!(*request, Request::ListPending { .. }) => {}
+                Action::Send(id, request) => {
+                    let reply = self.reply(id.session, &request);
+                    self.events.push_back(Event::Answered(id, Ok(reply)));
+                }
+                action => self.actions.push(action),
+            }
+        }
+    }
+
+    fn is_rejected(&self, request: &Request) -> bool {
+        self.full_at.is_some() && matches!(request, Request::AddDeadLetters { is_forced: false, .. })
+    }
+
+    fn reply(&mut self, session: SessionId, request: &Request) -> Reply {
+        match request {
+            Request::AsOwner(check, step) => {
+                self.owners.insert(session, format!("{}:{}", check.name, check.new_count));
+                match step {
+                    OwnerStep::TakeOver => Reply::Records(RetainedKeys::default()),
+                    OwnerStep::Acknowledge(ids) => {
+                        self.acknowledged.extend(ids.iter().map(|id| id.milliseconds));
+                        Reply::Done
+                    }
+                    OwnerStep::StoreReport { report, pages } => {
+                        self.key_list.extend(
+                            pages.iter().map(|(number, json)| (*number, KeyPage::decode(json.as_bytes()))),
+                        );
+                        self.report.clone_from(report);
+                        self.reports.insert(session, report.clone());
+                        Reply::Done
+                    }
+                    _ => Reply::Done,
+                }
+            }
+            Request::Read { count, .. } => {
+                self.reads.push(session);
+                let numbers = self.read + 1..=self.keys.len().min(self.read + count);
+                self.read = *numbers.end();
+                let check =
+                    ReadCheck { first_pending: None, owner: self.owners[&session].clone().into_bytes() };
+                Reply::Read { entries: numbers.map(|number| self.entry(number)).collect(), check: Ok(check) }
+            }
+            Request::Claim(messages) => {
+                self.pending.retain(|row| messages.iter().all(|(id, _)| *id != row.id));
+                Reply::Entries(messages.iter().map(|(id, _)| self.entry(id.milliseconds as usize)).collect())
+            }
+            Request::StoreAttempts(messages) => {
+                self.stored
+                    .extend(messages.iter().map(|(id, stored)| (id.milliseconds, stored.consumer_name(""))));
+                Reply::Done
+            }
+            Request::ReadDeadLetterMemory => Reply::UsedMemory(self.full_at.unwrap_or(0)),
+            Request::AddDeadLetters { letters, .. } => {
+                self.full_at = self.full_at.map(|used| used + (1 << 20));
+                self.dead_letters
+                    .push(letters.iter().map(|letter| letter.entry.position.milliseconds).collect());
+                Reply::Done
+            }
+            Request::LookUpPending(ids) => {
+                let row = |id: &EntryId| PendingEntry { id: *id, consumer: String::new(), idle: 0, count: 1 };
+                Reply::Pending(ids.iter().map(row).collect())
+            }
+            Request::UpdateRecord(_) => Reply::RecordExisted(true),
+            Request::ListPending { after, .. } => {
+                Reply::Pending(self.pending.iter().filter(|row| row.id > *after).cloned().collect())
+            }
+            Request::ReadRequests { ended } => {
+                self.request_reads.push(session);
+                self.requests.retain(|request| !ended.contains(request));
+                Reply::Requests { skipped: Vec::new(), requests: self.requests.clone() }
+            }
+            Request::ReadKeyList => Reply::KeyList(self.key_list.clone()),
+            Request::ReadCursor => Reply::Cursor(Some(EntryId::MIN)),
+            _ => Reply::Done,
+        }
+    }
+
+    fn entry(&self, number: usize) -> Entry {
+        let key = (envelope::KEY.into(), self.keys[number - 1].to_string().into_bytes());
+        let id = EntryId { milliseconds: number as u64, sequence: 0 };
+        Entry::new(id.to_string(), id, vec![key])
+    }
+}
+
+fn ticket(actions: &[Action]) -> Option<Ticket> {
+    actions.iter().find_map(|action| match action {
+        Action::Deliver(delivered) => Some(delivered.ticket),
+        _ => None,
+    })
+}
+
+fn crashed() -> Outcome {
+    Outcome::Crashed("crashed".into())
+}
+
+fn prepared(actions: &[Action]) -> Option<CallId> {
+    actions.iter().find_map(|action| match action {
+        Action::Prepared(call) => Some(*call),
+        _ => None,
+    })
+}
+
+fn releases(actions: &[Action]) -> bool {
+    actions.iter().any(|action| matches!(action, Action::Release(_)))
+}
+
+fn wakes_handler(actions: &[Action]) -> bool {
+    actions.iter().any(|action| matches!(action, Action::WakeHandler))
+}
+
+#[test]
+fn retry_that_never_ends_stops_other_retries_only_until_the_timeout() {
+    let mut world = World::default();
+    let consumer = world.start("ab");
+    world.fail(consumer);
+    world.fail(consumer);
+    world.wait(consumer, SECOND);
+    // Two handlers have room for one retry.
+    assert!(world.take(consumer, CallKind::Pull).is_some());
+    assert_eq!(world.take(consumer, CallKind::Pull), None);
+
+    assert!(!wakes_handler(&world.wait(consumer, TIMEOUT - SECOND)));
+    assert!(wakes_handler(&world.wait(consumer, SECOND)));
+}
+
+#[test]
+fn overdue_call_stops_its_key_in_another_consumer_until_it_ends() {
+    let mut world = World::default();
+    let first = world.start("a");
+    let second = world.start("ab");
+    let overdue = world.time_out(first);
+    world.handle(first, Event::CancellationDelivered(overdue.call));
+
+    assert!(world.take(second, CallKind::Handler).is_some());
+    assert_eq!(world.take(second, CallKind::Handler), None);
+    world.end(first, overdue, &Outcome::Handled);
+    assert!(wakes_handler(&world.handle(second, Event::Tick)));
+}
+
+#[test]
+fn prepared_call_does_not_start_beside_a_call_that_has_become_overdue() {
+    let mut world = World::default();
+    let first = world.start("a");
+    let second = world.start("a");
+    world.fail(second);
+    let overdue = world.time_out(first);
+    world.handle(second, Event::Tick);
+    let call = prepared(&world.ask(second, CallKind::Handler)).unwrap();
+
+    world.handle(first, Event::CancellationDelivered(overdue.call));
+    assert_eq!(ticket(&world.handle(second, Event::HandlerReady(call))), None);
+}
+
+#[test]
+fn late_success_counts_only_if_the_handler_was_not_asked_to_stop() {
+    for was_asked in [false, true] {
+        let mut world = World::default();
+        let consumer = world.start("a");
+        let overdue = world.time_out(consumer);
+        if was_asked {
+            world.handle(consumer, Event::CancellationDelivered(overdue.call));
+        }
+        let is_replaced = |action: &Action| matches!(action, Action::ReplaceHandler(_));
+        assert_eq!(world.wait(consumer, SECOND).iter().any(is_replaced), was_asked);
+        world.end(consumer, overdue, &Outcome::Handled);
+        world.wait(consumer, SECOND);
+        assert_eq!(world.take(consumer, CallKind::Handler).is_some(), was_asked);
+    }
+}
+
+#[test]
+fn call_that_has_timed_out_is_reported_as_failing() {
+    let mut world = World::default();
+    let consumer = world.start("a");
+    let overdue = world.time_out(consumer);
+    world.handle(consumer, Event::CancellationDelivered(overdue.call));
+    world.wait(consumer, 2 * SECOND);
+
+    let report = ShardReport::decode(world.consumers[&consumer].report.as_bytes()).unwrap();
+    assert_eq!(report.keys[0].state, KeyState::Overdue);
+    assert_eq!(report.keys[0].last_error.as_deref(), Some("timed out after 10s"));
+    assert_eq!(report.failing.map(|failing| failing.count), Some(1));
+}
+
+#[test]
+fn stopping_consumer_keeps_the_shard_until_its_overdue_call_ends() {
+    let mut world = World::default();
+    let consumer = world.start("a");
+    let overdue = world.time_out(consumer);
+    world.handle(consumer, Event::CancellationDelivered(overdue.call));
+    world.handle(consumer, Event::StopRequested);
+    world.handle(consumer, Event::ShardRevoked { shard: 0, obstacle: None });
+
+    assert!(!releases(&world.wait(consumer, 100 * SECOND)));
+    let ended = Event::CallEnded { messages: &[overdue], outcome: &Outcome::Handled };
+    assert!(releases(&world.handle(consumer, ended)));
+}
+
+#[test]
+fn overdue_call_retains_its_key_until_it_ends_or_the_rebalance_timeout_does() {
+    // The drain cancels its handlers before the longer wait is over.
+    for handoff_wait in [SECOND, 60 * SECOND] {
+        for (is_stopping, call_ends) in [(false, false), (false, true), (true, false), (true, true)] {
+            let mut world = World { handoff_wait: Some(handoff_wait), ..World::default() };
+            let consumer = world.start("a");
+            let overdue = world.time_out(consumer);
+            world.handle(consumer, Event::CancellationDelivered(overdue.call));
+            if is_stopping {
+                world.handle(consumer, Event::StopRequested);
+            }
+            world.handle(consumer, Event::ShardRevoked { shard: 0, obstacle: None });
+            assert!(releases(&world.wait(consumer, 2 * TIMEOUT)));
+            if is_stopping {
+                world.handle(consumer, Event::Aborted);
+            }
+
+            world.wait(consumer, REBALANCE_TIMEOUT - 2 * TIMEOUT - SECOND);
+            assert!(world.consumers[&consumer].core.has_retained_keys());
+            if call_ends {
+                world.end(consumer, overdue, &Outcome::Handled);
+            } else {
+                world.wait(consumer, Membership::default().lease + 2 * SECOND);
+            }
+            assert!(!world.consumers[&consumer].core.has_retained_keys());
+        }
+    }
+}
+
+#[test]
+fn overdue_call_does_not_keep_its_shard_if_redis_is_unusable() {
+    let mut world = World { handoff_wait: Some(SECOND), ..World::default() };
+    let consumer = world.start("a");
+    let overdue = world.time_out(consumer);
+    world.handle(consumer, Event::CancellationDelivered(overdue.call));
+    world.handle(consumer, Event::ShardRevoked { shard: 0, obstacle: Some(Obstacle::Redis) });
+    assert!(releases(&world.wait(consumer, 2 * SECOND)));
+    assert!(!world.consumers[&consumer].core.has_retained_keys());
+}
+
+#[test]
+fn drain_timeout_defaults_to_the_handler_timeout_with_handoff_wait() {
+    let default = Settings::default();
+    assert_eq!(default.drain_timeout(), 20 * SECOND);
+    let retaining = Settings { handoff_wait: Some(SECOND), ..default };
+    assert_eq!(retaining.drain_timeout(), retaining.handler_timeout);
+    assert_eq!(Settings { drain_timeout: Some(SECOND), ..retaining }.drain_timeout(), SECOND);
+}
+
+#[test]
+fn overdue_call_delays_a_rejoin_only_while_the_coordinator_holds_its_shard() {
+    let mut world = World::default();
+    let consumer = world.start("a");
+    let ticket = world.take(consumer, CallKind::Handler).unwrap();
+    // The member is fenced while 4 s are left of a lease that the coordinator counts as 10 s.
+    let membership = Membership { expires_at: 4 * SECOND, lease: 9 * SECOND, ..Membership::default() };
+    world.handle(consumer, Event::MembershipChanged(membership));
+    world.handle(consumer, Event::MembershipChanged(Membership { expires_at: Duration::ZERO, ..membership }));
+    world.handle(consumer, Event::ShardLost { shard: 0 });
+    world.handle(consumer, Event::CancellationDelivered(ticket.call));
+
+    world.wait(consumer, 5 * SECOND - Duration::from_millis(1));
+    assert!(world.consumers[&consumer].core.obstacle_to_rejoin().is_some());
+    world.wait(consumer, Duration::from_millis(1));
+    assert!(world.consumers[&consumer].core.obstacle_to_rejoin().is_none());
+}
+
+#[test]
+fn requested_stop_is_stored_while_the_call_still_runs() {
+    let mut world = World::default();
+    let consumer = world.start("aa");
+    world.take(consumer, CallKind::Handler).unwrap();
+    world.handle(consumer, Event::StopRequested);
+
+    let unstarted = StoredAttempts::waiting(
+        &model::retry::Attempts::default(),
+        &Settings::default().retry_policy(SECOND),
+        world.now,
+    );
+    assert_eq!(world.stored(consumer), [":stopping", &unstarted.consumer_name("")]);
+}
+
+#[test]
+fn end_of_the_application_is_a_crash_unless_a_stop_was_requested_first() {
+    for (events, expected) in [
+        ([Event::ApplicationCrashed, Event::StopRequested], ":waiting-1-1"),
+        ([Event::StopRequested, Event::ApplicationCrashed], ":waiting-1-0-0-1"),
+    ] {
+        let mut world = World::default();
+        let consumer = world.start("a");
+        let ticket = world.take(consumer, CallKind::Handler).unwrap();
+        for event in events {
+            world.handle(consumer, event);
+        }
+        world.end(consumer, ticket, &crashed());
+        world.handle(consumer, Event::ShardRevoked { shard: 0, obstacle: None });
+        assert_eq!(world.stored(consumer), [expected]);
+    }
+}
+
+#[test]
+fn crash_of_a_batch_counts_for_all_of_its_messages() {
+    let mut world = World::default();
+    let consumer = world.start("ab");
+    let limits = BatchLimits { messages: 2, per_key: 1 };
+    let actions =
+        world.handle(consumer, Event::HandlerFree { limits, kind: CallKind::Handler, has_waited: false });
+    let tickets: Vec<Ticket> = actions.chunks(1).filter_map(ticket).collect();
+    world.handle(consumer, Event::CallEnded { messages: &tickets, outcome: &crashed() });
+    world.handle(consumer, Event::ShardRevoked { shard: 0, obstacle: None });
+    assert_eq!(world.stored(consumer), [":waiting-1-1"; 2]);
+}
+
+#[test]
+fn success_in_another_consumer_of_the_process_counts_against_a_suspect() {
+    for (has_success, expected) in [(false, ":running-1-1"), (true, ":running-1-1-1")] {
+        let mut world = World::default();
+        let crashing = world.start("a");
+        let healthy = world.start("b");
+        let suspect = world.take(crashing, CallKind::Handler).unwrap();
+        world.end(crashing, suspect, &crashed());
+        world.wait(crashing, SECOND);
+        if has_success {
+            let other = world.take(healthy, CallKind::Handler).unwrap();
+            world.end(healthy, other, &Outcome::Handled);
+        }
+        world.take(crashing, CallKind::Handler).unwrap();
+        assert_eq!(world.stored(crashing), [expected]);
+    }
+}
+
+#[test]
+fn one_crash_stops_no_other_key_whatever_the_limit_on_deliveries() {
+    let mut world = World { max_deliveries: Some(1), ..World::default() };
+    let consumer = world.start("ab");
+    let first_attempt = world.take(consumer, CallKind::Handler).unwrap();
+    world.end(consumer, first_attempt, &crashed());
+    world.wait(consumer, SECOND);
+
+    assert!(world.take(consumer, CallKind::Handler).is_some());
+    assert!(world.take(consumer, CallKind::Handler).is_some());
+}
+
+#[test]
+fn consumer_that_survives_the_crashes_dead_letters_their_cause() {
+    let mut world = World { max_deliveries: Some(1), ..World::default() };
+    let consumer = world.start("a");
+    let dead_letters = [(); 5].map(|()| {
+        let attempt = world.take(consumer, CallKind::Handler).unwrap();
+        world.end(consumer, attempt, &crashed());
+        world.wait(consumer, 60 * SECOND);
+        world.consumers[&consumer].dead_letters.len()
+    });
+    assert_eq!(dead_letters, [0, 0, 0, 0, 1]);
+}
+
+/// Every shard has the same message, which is much larger than a shard's share.
+#[test]
+fn large_retries_of_many_shards_have_a_limit_and_all_get_their_turn() {
+    const SHARDS: u32 = 50;
+    const LIMIT: usize = 2_000;
+    let mut world = World { max_buffer_bytes: Some(LIMIT), ..World::default() };
+    let consumer = world.start("a");
+    world.fail(consumer);
+    for shard_index in 1..SHARDS {
+        world.consumers.get_mut(&consumer).unwrap().read = 0;
+        let shard = AssignedShard { shard_index, fencing_token: None };
+        world.handle(consumer, Event::ShardAssigned { shard, watermarks: &Watermarks::default() });
+        world.fail(consumer);
+    }
+    let mut handled = 0;
+    for _ in 0..SHARDS {
+        world.wait(consumer, SECOND);
+        let bytes = world.consumers[&consumer].core.consumer.scheduler.bytes();
+        // The last retry that is loaded can cross the limit.
+        assert!(bytes <= 2 * LIMIT + world.consumers[&consumer].entry(1).size, "{bytes}");
+        while let Some(retry) = world.take(consumer, CallKind::Handler) {
+            world.end(consumer, retry, &Outcome::Handled);
+            handled += 1;
+        }
+    }
+    assert_eq!(handled, SHARDS);
+}
