@@ -4,12 +4,15 @@
 
 use rsc_client::consumer::{AckMode, Consumer};
 use rsc_client::producer::Producer;
+use rsc_protocol::keys::mailbox_key;
 use rsc_testkit::{Daemon, RedisServer, Stream, wait_until};
 
 use crate::support::{
     EventLog, add_message, consumer_builder, failing_handler, ms, pending_entries, recording_handler,
     wait_for_heartbeats, wait_until_acked,
 };
+
+const MAILBOX: &str = "orders:{orders:0}:g:mailbox";
 
 /// A one-shard stream. The coordinator uses a separate Redis, so all commands are the client's.
 struct Fixture {
@@ -125,8 +128,7 @@ async fn has_selectors(redis: &RedisServer) -> bool {
 
 /// Grants the commands of the selectors on all of the user's keys.
 fn without_selectors(rules: &[String]) -> Vec<String> {
-    let rules = rules.iter().filter(|rule| !rule.starts_with('('));
-    rules.map(|rule| rule.trim_end_matches(')').to_owned()).collect()
+    rules.iter().map(|rule| rule.trim_matches(['(', ')']).to_owned()).collect()
 }
 
 /// Returns each required command, and the rules without it.
@@ -196,8 +198,9 @@ async fn consumer_handles_nothing_until_it_has_every_command() {
     let redis = &fixture.redis;
     let rules = shipped_rules(redis, "orders-consumer").await;
     let mut cases = without_each_command(&rules);
-    cases.push(("orders:fence:".to_owned(), "~orders:0 ~orders:g:dlq +@all".to_owned()));
-    cases.push(("orders:g:dlq".to_owned(), "~orders:0 ~orders:fence:* +@all".to_owned()));
+    cases.push(("orders:fence:".to_owned(), "~orders:0 ~*:mailbox ~orders:g:dlq +@all".to_owned()));
+    cases.push((MAILBOX.to_owned(), "~orders:0 ~orders:fence:* ~orders:g:dlq +@all".to_owned()));
+    cases.push(("orders:g:dlq".to_owned(), "~orders:0 ~orders:fence:* ~*:mailbox +@all".to_owned()));
     for (expected, restricted) in cases {
         let log = EventLog::default();
         add_message(redis, 0, 1).await;
@@ -236,24 +239,57 @@ async fn consumer_releases_its_shards_while_a_command_is_revoked() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn consumer_waits_for_a_damaged_fence() {
-    let fixture = Fixture::new().await;
-    let (redis, log) = (&fixture.redis, &fixture.log);
-    redis.exec(&["SET", "orders:fence:{orders:0}", "damaged"]);
-    add_message(redis, 0, 1).await;
-    let consumer =
-        consumer_builder(&fixture.daemon, redis, log, "a").start(recording_handler(log)).await.unwrap();
-    wait_until("health names the fence", async || {
-        consumer
-            .health()
-            .await
-            .to_string()
-            .contains("orders:fence:{orders:0} is not a shard's ownership record")
-    })
-    .await;
-    assert_eq!(log.numbers(), [0; 0]);
-    redis.exec(&["DEL", "orders:fence:{orders:0}"]);
-    log.wait_for_messages(1).await;
+async fn consumer_waits_for_a_damaged_fence_or_mailbox() {
+    let damaged = [("orders:fence:{orders:0}", "a shard's ownership record"), (MAILBOX, "a group's mailbox")];
+    for (key, purpose) in damaged {
+        let fixture = Fixture::new().await;
+        let (redis, log) = (&fixture.redis, &fixture.log);
+        redis.exec(&["SET", key, "damaged"]);
+        add_message(redis, 0, 1).await;
+        let consumer =
+            consumer_builder(&fixture.daemon, redis, log, "a").start(recording_handler(log)).await.unwrap();
+        wait_until("health names the key", async || {
+            consumer.health().await.to_string().contains(&format!("{key} is not {purpose}"))
+        })
+        .await;
+        assert_eq!(log.numbers(), [0; 0]);
+        redis.exec(&["DEL", key]);
+        log.wait_for_messages(1).await;
+    }
+}
+
+#[tokio::test]
+async fn producer_can_neither_read_nor_write_a_mailbox() {
+    let redis = RedisServer::start();
+    let rules = shipped_rules(&redis, "orders-producer").await.join(" ");
+    // The second user has a pattern of streams, and the rules for Redis 6.2.
+    for rules in [rules.clone(), rules.replace("~orders:", "~o*:").replace(['(', ')'], "")] {
+        redis.exec(&Vec::from_iter(format!("ACL SETUSER app reset on >pw {rules}").split(' ')));
+        let client = redis::Client::open(format!("redis://app:pw@127.0.0.1:{}", redis.port())).unwrap();
+        let mut connection = client.get_connection().unwrap();
+        let mut run = |command: &str| {
+            let (name, arguments) = command.split_once(' ').unwrap();
+            redis::cmd(name).arg(Vec::from_iter(arguments.split(' '))).exec(&mut connection)
+        };
+        for shard in [0, 10, 1_023] {
+            run(&format!("XADD orders:{shard} * a b")).unwrap();
+        }
+        for stream in ["orders", "orders:1", "orders:fence", "orders:receipt"] {
+            for group in ["g", "0", "fence", "receipt"] {
+                let mailbox = mailbox_key(stream, 0, group);
+                for command in [
+                    format!("HMGET {mailbox} report"),
+                    format!("HSET {mailbox} requests discard:99999999999999-0:YQ=="),
+                    format!("SET {mailbox} damaged"),
+                    format!("XADD {mailbox} * a b"),
+                    format!("EVAL redis.call('HMGET',ARGV[1],'report') 0 {mailbox}"),
+                ] {
+                    let error = run(&command).expect_err(&command).to_string();
+                    assert!(error.contains("access"), "{command}: {error}");
+                }
+            }
+        }
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

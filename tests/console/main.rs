@@ -247,9 +247,9 @@ async fn shows_and_operates_one_key(browser: &mut Browser) {
         };
         let mut row: ListedKey = serde_json::from_str(row).unwrap();
         row.hash = row.key.as_ref().map(|key| key_hash(&key.0));
-        let field = page_field(page_of(row.hash), "billing");
+        let field = page_field(page_of(row.hash));
         let page = KeyPage { keys: vec![row], is_cut_short: false };
-        redis.exec(&["HSET", "orders:fence:{orders:0}", &field, &page.encode()]);
+        redis.exec(&["HSET", "orders:{orders:0}:billing:mailbox", &field, &page.encode()]);
     };
     browser.run("key", &daemon.url(), execute).await;
 }

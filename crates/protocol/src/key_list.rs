@@ -9,11 +9,9 @@ use crate::hash::key_hash;
 use crate::monitoring::{EntryId, FieldText};
 use crate::pending::{KeyReport, KeyState, shorten, shorten_error, shorten_key};
 
-/// Followed by a page's number, a colon and the group, the field of a shard's fence that has that page.
-pub const PAGE_FIELD_PREFIX: &str = "keys:";
 /// The most bytes in the JSON of a [`KeyPage`]. A longer one is ignored.
 pub const MAX_PAGE_BYTES: usize = 8 * 1_024;
-/// Defines the Lua functions `page_field` and `read_pages`, and the constant `PAGES`.
+/// Defines the Lua function `read_pages`.
 pub const KEY_LIST_LUA: &str = include_str!("key_list.lua");
 
 /// A page that is too long keeps this many bytes of each error before it leaves out keys.
@@ -84,10 +82,10 @@ pub fn page_of(hash: Option<u32>) -> u8 {
     hash.map_or(0, |hash| hash.to_be_bytes()[0])
 }
 
-/// Returns the name of a page's field in the shard's fence.
+/// Returns the name of a page's field in the mailbox.
 #[must_use]
-pub fn page_field(page: u8, consumer_group: &str) -> String {
-    format!("{PAGE_FIELD_PREFIX}{page}:{consumer_group}")
+pub fn page_field(page: u8) -> String {
+    format!("keys:{page}")
 }
 
 impl KeyPage {

@@ -8,8 +8,8 @@ use base64::engine::general_purpose::STANDARD;
 
 use crate::monitoring::EntryId;
 
-/// Followed by the group, the field of a shard's fence that lists the requests, separated by spaces.
-pub const REQUESTS_FIELD_PREFIX: &str = "requests:";
+/// The field of a mailbox that lists the requests, separated by spaces.
+pub const REQUESTS_FIELD: &str = "requests";
 /// The most bytes in that list. A longer one is ignored.
 pub const MAX_REQUESTS_BYTES: usize = 64 * 1_024;
 

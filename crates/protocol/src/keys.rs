@@ -156,6 +156,14 @@ pub fn receipt_key(stream_prefix: &str, shard: u32, producer_id: u128) -> String
     format!("{stream_prefix}:receipt:{{{stream_prefix}:{shard}}}:{producer_id:032x}")
 }
 
+/// Returns the key of a group's mailbox, which is in the shard's cluster slot (protocol: "Blocked keys").
+///
+/// No key of a producer ends like this one, so ACL patterns can exclude it whatever the names are.
+#[must_use]
+pub fn mailbox_key(stream_prefix: &str, shard: u32, consumer_group: &str) -> String {
+    format!("{stream_prefix}:{{{stream_prefix}:{shard}}}:{consumer_group}:mailbox")
+}
+
 /// The dead-letter stream of a group, such as `orders:billing:dlq`.
 #[must_use]
 pub fn dead_letter_key(group: &GroupKey) -> String {
@@ -183,6 +191,7 @@ mod tests {
         assert_eq!(keys.groups(), "redis-stream:coord:groups");
         assert_eq!(keys.stream_mutex("orders"), "redis-stream:coord:{orders}:stream-mutex");
         assert_eq!(shard_key("orders", 11), "orders:11");
+        assert_eq!(mailbox_key("orders", 11, "billing"), "orders:{orders:11}:billing:mailbox");
         assert_eq!(stream_key_pattern("orders"), "orders:{shardIndex}");
     }
 

@@ -10,8 +10,8 @@ use crate::monitoring::{EntryId, FieldText};
 use crate::search::MessageRef;
 use crate::selection::{ErrorCount, Selection};
 
-/// Followed by the group, the field of a shard's fence that has the owner's [`ShardReport`].
-pub const REPORT_FIELD_PREFIX: &str = "report:";
+/// The field of a mailbox that has the owner's [`ShardReport`].
+pub const REPORT_FIELD: &str = "report";
 /// Followed by the group, the field of a shard's fence that lists the skipped messages.
 pub const SKIP_FIELD_PREFIX: &str = "skip:";
 /// Defines the Lua function `pending_skips`, which reads that list.

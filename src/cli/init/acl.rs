@@ -94,7 +94,7 @@ fn apply_to_stream(rule: &str, stream: &str) -> String {
 /// Returns whether one Redis key can belong to both streams or patterns, as `orders:eu:0` belongs to
 /// `orders` and `orders:eu`.
 pub(super) fn share_keys(one: &str, other: &str) -> bool {
-    // Every key pattern ends with `*`, so only the text before its first wildcard keeps it apart.
+    // A user has the pattern `<stream>:*`, so only the text before its first wildcard keeps it apart.
     let fixed_part = |stream: &str| match stream.split_once(['*', '?']) {
         Some((start, _)) => start.to_owned(),
         None => format!("{stream}:"),

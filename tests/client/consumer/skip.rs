@@ -18,6 +18,7 @@ use crate::support::{
 
 const HOUR: Duration = Duration::from_secs(3_600);
 const FENCE: &str = "orders:fence:{orders:0}";
+const MAILBOX: &str = "orders:{orders:0}:g:mailbox";
 
 async fn pending(daemon: &Daemon) -> PendingResponse {
     daemon.api().get("/coord/v1/monitoring/streams/orders/groups/g/pending").await.parse()
@@ -264,14 +265,8 @@ async fn refuses_while_another_kind_of_client_owns_the_shard() {
     member.heartbeat().await;
     // Neither an oversized report nor an invalid list of skips has any effect.
     let report = json!({"memberId": "other", "padding": "x".repeat(1 << 20)}).to_string();
-    redis.exec(&[
-        "HSET",
-        FENCE,
-        "report:g",
-        &report,
-        "skip:g",
-        &"99999999999999999999999-0=1-1 ".repeat(9_999),
-    ]);
+    redis.exec(&["HSET", MAILBOX, "report", &report]);
+    redis.exec(&["HSET", FENCE, "skip:g", &"99999999999999999999999-0=1-1 ".repeat(9_999)]);
     let row = wait_for_row(&daemon, |row| row.owner.is_some()).await;
     assert_eq!((row.state, row.key), (KeyState::Unknown, Some(FieldText("a".into()))));
     let message = skip(&daemon, &ids[0]).await.expect_error(ErrorCode::SkipNotSupported);
@@ -281,7 +276,7 @@ async fn refuses_while_another_kind_of_client_owns_the_shard() {
     assert!(selected.stderr.contains("shard 0 could not be examined"), "{selected:?}");
 
     // Nor has the report of an earlier process with the same member ID.
-    redis.exec(&["HSET", FENCE, "report:g", r#"{"memberId": "other", "instanceId": "earlier"}"#]);
+    redis.exec(&["HSET", MAILBOX, "report", r#"{"memberId": "other", "instanceId": "earlier"}"#]);
     skip(&daemon, &ids[0]).await.expect_error(ErrorCode::SkipNotSupported);
 
     member.leave().await;

@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import { createStream, Member, settle } from "../lib/member.mjs";
 
-const FENCE = "orders:fence:{orders:0}";
+const MAILBOX = "orders:{orders:0}:billing:mailbox";
 const BINARY = { base64: "+/8=" };
 
 export default async function ({ page, url, ask, until }) {
@@ -17,7 +17,7 @@ export default async function ({ page, url, ask, until }) {
   const row = { id: "1-0", state: "FAILING", key: BINARY, attempts: 3 };
   const keys = [row, { ...row, id: "2-0", key: "k".repeat(256) }].map((item) => ({ ...item, queueLength: 1 }));
   const report = { memberId: member.id, instanceId: member.instance, keyList: "COMPLETE", keys };
-  await ask(`HSET ${FENCE} report:billing ${JSON.stringify(report)}`);
+  await ask(`HSET ${MAILBOX} report ${JSON.stringify(report)}`);
   const dialog = page.locator("dialog");
   const shows = (selector, pattern) => until(`${selector} shows ${pattern}`, async () => pattern.test(await page.locator(selector).innerText()));
   const confirm = async (opener, plan, action = opener) => {

@@ -36,7 +36,7 @@ async function addFailures(url, ask) {
   await redis("XREADGROUP", "GROUP", "ledger", member.id, "COUNT", 6, "STREAMS", "payments:0", ">");
   await redis("XACK", "payments:0", "ledger", idOf(0), idOf(1), idOf(2));
   const failing = [3, 5].map((number) => ({ id: idOf(number), state: "FAILING", attempts: 3, lastError: timeout, queueLength: number === 3 ? 2 : 1 }));
-  await redis("HSET", "payments:fence:{payments:0}", "report:ledger", JSON.stringify({ memberId: member.id, instanceId: member.instance, blockedKeys: 2, keys: failing }));
+  await redis("HSET", "payments:{payments:0}:ledger:mailbox", "report", JSON.stringify({ memberId: member.id, instanceId: member.instance, blockedKeys: 2, keys: failing }));
   for (let number = 1; number <= 37; number += 1) {
     const error = number % 9 === 0 ? "unknown currency XBT" : number % 4 === 0 ? timeout : `invoice ${536_365 + number} has a negative quantity`;
     const source = number === 1 ? idOf(1) : `${number}-0`;

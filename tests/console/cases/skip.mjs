@@ -12,7 +12,7 @@ export default async function ({ page, url, ask, until }) {
   await ask("XREADGROUP GROUP billing gone STREAMS orders:0 >");
   await ask("XADD orders:0 2-0 rsc-key <b>ada</b> amount 5");
   const keys = [{ id: "1-0", state: "FAILING", attempts: 3, lastError: "<i>no-stock</i>", queueLength: 1 }];
-  await ask(`HSET orders:fence:{orders:0} report:billing ${JSON.stringify({ memberId: "gone", keys })}`);
+  await ask(`HSET orders:{orders:0}:billing:mailbox report ${JSON.stringify({ memberId: "gone", keys })}`);
   await page.goto(`${url}/console#/group/orders/billing`);
   const click = (name) => page.getByRole("button", { name, exact: true }).click();
   const confirm = async (plan, action) => {

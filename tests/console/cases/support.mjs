@@ -13,7 +13,7 @@ export default async function ({ page, url, ask, until }) {
   const keys = FAILURES.map(([key, lastError], at) => ({ id: `${at + 1}-0`, state: "FAILING", key, attempts: 3, lastError, queueLength: 1 }));
   for (const { id, key } of keys) await ask(`XADD orders:0 ${id} rsc-key ${key} total 5`);
   await ask("XREADGROUP GROUP billing worker STREAMS orders:0 >");
-  await ask(`HSET orders:fence:{orders:0} report:billing ${JSON.stringify({ memberId: member.id, instanceId: member.instance, keys })}`);
+  await ask(`HSET orders:{orders:0}:billing:mailbox report ${JSON.stringify({ memberId: member.id, instanceId: member.instance, keys })}`);
   await ask("XADD orders:billing:dlq 1-0 rsc-stream orders:0 rsc-id 0-1 rsc-deliveries 5 rsc-group billing rsc-error timeout rsc-key 99");
   const dialog = page.locator("dialog");
   const click = (name) => page.getByRole("button", { name, exact: true }).click();

@@ -102,7 +102,7 @@ async fn error_of_failing_keys_needs_the_messages_role() {
     let row =
         json!({"id": "5-0", "state": "FAILING", "attempts": 1, "lastError": "s3cret", "queueLength": 1});
     let report = json!({"memberId": "m1", "failureStreak": 5, "keys": [row]});
-    run(&redis, &format!("HSET orders:fence:{{orders:1}} report:billing {report}")).await;
+    run(&redis, &format!("HSET orders:{{orders:1}}:billing:mailbox report {report}")).await;
 
     let api = secure.api();
     let get = async |user: &str, path: &str| {
@@ -131,7 +131,7 @@ async fn outage_without_pending_messages_is_an_error_until_its_owner_reports_a_s
     heartbeat_until_stable(&api, stream.group(), &mut [member]).await;
     let store_streak = async |keys: u64| {
         let report = json!({"memberId": "m1", "failureStreak": keys});
-        run(&redis, &format!("HSET orders:fence:{{orders:1}} report:billing {report}")).await;
+        run(&redis, &format!("HSET orders:{{orders:1}}:billing:mailbox report {report}")).await;
     };
     let has_outage = |lag: &GroupLag| lag.problems.iter().any(|it| it.kind == Kind::Failing && it.is_error());
     sample(&api, stream.group(), |lag| lag.dead_letters == Some(0)).await;
@@ -162,7 +162,7 @@ async fn hung_consumer_shows_in_every_view() {
     let member = Member::without_instance_id(&api, stream.group(), "m1");
     heartbeat_until_stable(&api, stream.group(), &mut [member]).await;
     // The member writes reports, but they do not account for its messages.
-    run(&redis, r#"HSET orders:fence:{orders:1} report:billing {"memberId":"m1"}"#).await;
+    run(&redis, r#"HSET orders:{orders:1}:billing:mailbox report {"memberId":"m1"}"#).await;
     add(&redis, "orders:1", 14_100).await;
     run(&redis, "XREADGROUP GROUP billing m1 COUNT 10 STREAMS orders:1 >").await;
 

@@ -169,7 +169,7 @@ async fn key_that_fills_redis_is_named_only_to_those_who_may_see_keys() {
     redis.exec(&["XREADGROUP", "GROUP", "billing", "m1", "COUNT", "1000", "STREAMS", "orders:0", ">"]);
     let row = json!({"id": "5-0", "state": "FAILING", "key": "s3cret", "attempts": 1, "queueLength": 900});
     let report = json!({"memberId": "m1", "hasIdleHandlers": true, "keys": [row]});
-    redis.exec(&["HSET", "orders:fence:{orders:0}", "report:billing", &report.to_string()]);
+    redis.exec(&["HSET", "orders:{orders:0}:billing:mailbox", "report", &report.to_string()]);
 
     let api = secure.api();
     let get = async |user: &str, path: &str| {

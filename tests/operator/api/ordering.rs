@@ -342,6 +342,13 @@ async fn reports_missing_fence_permissions() {
     expect(&cli, "create orders g --shards 1", 0, &[]).await;
     assert!(Tool::on(&redis).doctor().await.level("shard.rights").is_none());
     assert!(redis.exists(&fence_key("orders", 0)));
+    let without_mailboxes = ["resetkeys", "~redis-stream:*", "~*[0-9]", "~*:fence:*"];
+    redis.exec(&[&["ACL", "SETUSER", "default"], &without_mailboxes[..]].concat());
+    Tool::on(&redis).doctor().await.expect(
+        "shard.rights",
+        "error",
+        "EVALSHA, TYPE, HGET, HSET, HDEL, UNLINK",
+    );
     // These patterns include the shards but not their fences.
     redis.exec(&["ACL", "SETUSER", "default", "resetkeys", "~redis-stream:*", "~*:[0-9]", "~*:[0-9][0-9]*"]);
     wait_until("health names the fence", async || {

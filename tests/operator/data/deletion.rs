@@ -79,6 +79,7 @@ async fn deletes_the_data_of_groups_that_were_deleted_earlier() {
         }
         fixture.fill("orders:1", 10);
         fixture.fill("orders:mail:dlq", 1);
+        fixture.exec("HSET orders:{orders:1}:mail:mailbox report {}");
         for command in before {
             fixture.expect(&format!("{command} --reason r"), 0, &[]).await;
         }

@@ -3,7 +3,7 @@
 use rsc_protocol::ErrorCode;
 use rsc_protocol::hash::key_hash;
 use rsc_protocol::key_list::{page_field, page_of};
-use rsc_protocol::keys::{fence_key, shard_key};
+use rsc_protocol::keys::{mailbox_key, shard_key};
 use rsc_testkit::{Daemon, Member, RedisServer, Response, Stream, wait_until};
 use serde_json::{Value, json};
 
@@ -35,11 +35,11 @@ impl Fixture {
     }
 
     fn set(&self, shard: u32, field: &str, value: &str) {
-        self.redis.exec(&["HSET", &fence_key("orders", shard), field, value]);
+        self.redis.exec(&["HSET", &mailbox_key("orders", shard, "g"), field, value]);
     }
 
     fn report(&self, shard: u32, coverage: Option<&str>) {
-        self.set(shard, "report:g", &json!({"memberId": "m", "keyList": coverage}).to_string());
+        self.set(shard, "report", &json!({"memberId": "m", "keyList": coverage}).to_string());
     }
 
     /// Lists the key `a` with three messages from `id`.
@@ -48,7 +48,7 @@ impl Fixture {
         let row = json!({
             "hash": hash, "key": "a", "id": id, "state": state, "attempts": 3, "waiting": 3, "error": "down",
         });
-        self.set(shard, &page_field(page_of(Some(hash)), "g"), &json!({"keys": [row]}).to_string());
+        self.set(shard, &page_field(page_of(Some(hash))), &json!({"keys": [row]}).to_string());
     }
 
     /// Checks the state and the number of waiting messages of a key, and returns its status.
@@ -69,9 +69,21 @@ impl Fixture {
     }
 
     fn requests(&self, shard: u32) -> String {
-        let list: Option<String> = self.redis.query(&["HGET", &fence_key("orders", shard), "requests:g"]);
+        let list: Option<String> =
+            self.redis.query(&["HGET", &mailbox_key("orders", shard, "g"), "requests"]);
         list.unwrap_or_default()
     }
+}
+
+#[tokio::test]
+async fn request_names_a_damaged_mailbox() {
+    let fixture = Fixture::new(1).await;
+    let mailbox = mailbox_key("orders", 0, "g");
+    fixture.redis.exec(&["SET", &mailbox, "damaged"]);
+    fixture.expect_status("a", "UNKNOWN", None).await;
+    let response = fixture.post("skip", json!({"key": "a", "backlog": true})).await;
+    let message = response.expect_error(ErrorCode::RedisKeyInvalid);
+    assert!(message.contains(&mailbox), "{message}");
 }
 
 #[tokio::test]
@@ -86,7 +98,7 @@ async fn key_is_ok_only_if_every_list_is_complete() {
     }
     fixture.report(1, Some("COMPLETE"));
     fixture.expect_status("a", "OK", Some(0)).await;
-    fixture.set(1, &page_field(page_of(Some(key_hash(b"a"))), "g"), "damaged");
+    fixture.set(1, &page_field(page_of(Some(key_hash(b"a")))), "damaged");
     fixture.expect_status("a", "UNKNOWN", None).await;
     fixture.expect_status("b", "OK", Some(0)).await;
 
@@ -157,15 +169,15 @@ async fn retries_leave_room_for_a_backlog_and_ended_requests_are_dropped() {
     let fixture = Fixture::new(1).await;
     fixture.report(0, Some("COMPLETE"));
     fixture.list(0, "1-1", "FAILING");
-    fixture.set(0, "requests:g", "retry:0-9:1 discard:0-9:YQ== junk");
+    fixture.set(0, "requests", "retry:0-9:1 discard:0-9:YQ== junk");
     fixture.post("retry", json!({"key": "a"})).await.success();
     assert_eq!(fixture.requests(0), "retry:1-1:3");
 
     let backlog = json!({"key": "a", "backlog": true});
-    fixture.set(0, "requests:g", &"retry:1-2:1 ".repeat(5_000));
+    fixture.set(0, "requests", &"retry:1-2:1 ".repeat(5_000));
     assert_eq!(fixture.post("retry", json!({"all": true})).await.success()["remaining"], 1);
     fixture.post("skip", backlog.clone()).await.success();
-    fixture.set(0, "requests:g", &"retry:1-2:1 ".repeat(5_461));
+    fixture.set(0, "requests", &"retry:1-2:1 ".repeat(5_461));
     fixture.post("skip", backlog).await.expect_error(ErrorCode::SkipListFull);
 }
 

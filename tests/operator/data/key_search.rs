@@ -90,7 +90,7 @@ async fn shows_what_became_of_each_message_across_a_resize() {
     let row =
         json!({"id": failing, "state": "FAILING", "attempts": 1, "lastError": "no stock", "queueLength": 2});
     let report = json!({"memberId": "former", "keys": [row]}).to_string();
-    fixture.redis.exec(&["HSET", "orders:fence:{orders:2}", "report:billing", &report]);
+    fixture.redis.exec(&["HSET", "orders:{orders:2}:billing:mailbox", "report", &report]);
     fixture.expect(&format!("dlq redrive orders billing {redriven_letter} --reason r"), 0, &[]).await;
     let newest: Vec<(String, Vec<String>)> = fixture.redis.query(&["XREVRANGE", "orders:2", "+", "-"]);
     let copy = &newest[0].0;

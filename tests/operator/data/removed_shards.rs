@@ -1,6 +1,6 @@
 //! The replay window of shards that a scale-in has removed.
 
-use rsc_protocol::keys::fence_key;
+use rsc_protocol::keys::{fence_key, mailbox_key};
 use rsc_testkit::{Stream, wait_until};
 use serde_json::json;
 
@@ -24,6 +24,8 @@ async fn a_deleted_shard_stays_until_its_messages_leave_the_window() {
     fixture.expect("retention orders --window 24h --reason r", 0, &[]).await;
     fixture.fill_acknowledged("orders:1", "1-1");
     fixture.fill_acknowledged("orders:1", "*");
+    let mailbox = mailbox_key("orders", 1, "mail");
+    fixture.redis.exec(&["HSET", &mailbox, "report", "{}"]);
     fixture.expect("scale orders 1 --retire delete --reason r --wait", 0, &["completed"]).await;
     wait_until("the old message is trimmed", async || fixture.length("orders:1") < 2).await;
     fixture.expect("seek orders billing --to earliest --reason r --dry-run", 0, &["replays 1"]).await;
@@ -41,7 +43,7 @@ async fn a_deleted_shard_stays_until_its_messages_leave_the_window() {
 
     fixture.expect("retention orders --window 0s --reason r", 0, &[]).await;
     wait_until("the shard is deleted", async || !fixture.redis.exists("orders:1")).await;
-    assert!(!fixture.redis.exists(&fence_key("orders", 1)));
+    assert!(!fixture.redis.exists(&fence_key("orders", 1)) && !fixture.redis.exists(&mailbox));
     assert!(fixture.redis.exists("orders:0"));
 }
 

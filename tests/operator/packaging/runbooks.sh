@@ -91,6 +91,7 @@ erase_customer() {
   eventually '^2$' redis-cli -u "$REDIS" --no-auth-warning XLEN orders:former:dlq
   stop $!
   rsc delete orders former --from-redis --reason test --yes
+  expect '^$' redis-cli -u "$REDIS" --no-auth-warning KEYS '*:former:mailbox'
   app consume orders billing --discard --fail-key "$KEY" &
   consumer=$!
   eventually "$KEY.*FAILING|FAILING.*$KEY" rsc pending orders billing
@@ -99,6 +100,7 @@ erase_customer() {
 
   block erase-customer 1 >erased
   ! grep -v ': done$' erased || fail "a key was not erased"
+  grep -q ':billing:mailbox: done$' erased || fail "no mailbox was erased"
   stop "$consumer"
   app consume orders billing --discard --fail-key "$KEY" &
   expect 'found 0 messages|no messages' block erase-customer 2

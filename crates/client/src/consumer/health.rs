@@ -231,11 +231,9 @@ fn shard(
     let context = &member.context;
     let driver = &member.driver;
     let stalled_after = context.options.core.stalled_after;
-    let fence_damage = driver.session(session.id).and_then(|shard| shard.fence_damage.lock().clone());
+    let key_damage = driver.session(session.id).and_then(|shard| shard.key_damage.lock().clone());
     let (lag, last_error) = match lag {
-        Ok(lag) => {
-            (lag, fence_damage.or_else(|| session.unconfirmed.as_ref()?.cause.downcast_ref().cloned()))
-        }
+        Ok(lag) => (lag, key_damage.or_else(|| session.unconfirmed.as_ref()?.cause.downcast_ref().cloned())),
         Err(error) => (None, Some(error)),
     };
     let now = context.clock.now();

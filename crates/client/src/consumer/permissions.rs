@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use rsc_protocol::keys::{dead_letter_key, fence_key, shard_key};
+use rsc_protocol::keys::{dead_letter_key, fence_key, mailbox_key, shard_key};
 use rsc_redis::CommandError;
 use tokio::time::timeout;
 
@@ -24,7 +24,8 @@ const SHARD_COMMANDS: [Command; 10] = [
     Command::new("xinfo|consumers", &[KEY, ""]),
     Command::new("xgroup|delconsumer", &[KEY, "", ""]),
 ];
-const FENCE_COMMANDS: [Command; 2] = [Command::new("hget", &[KEY, ""]), Command::HSET];
+/// For the fence and the mailbox.
+const HASH_COMMANDS: [Command; 2] = [Command::new("hget", &[KEY, ""]), Command::HSET];
 const XACKDEL: Command = Command::new("xackdel", &[KEY, "", "IDS", "1", ""]);
 /// How long a starting shard waits for the check of the dead-letter stream.
 const DEAD_LETTER_CHECK_TIMEOUT: Duration = Duration::from_millis(250);
@@ -64,7 +65,9 @@ async fn missing_on_shard(context: &Context, shard: u32) -> Result<Vec<Missing>,
     commands.extend(context.use_xackdel.load(Ordering::Relaxed).then_some(XACKDEL));
     let key = shard_key(group.stream_prefix(), shard);
     let fence = fence_key(group.stream_prefix(), shard);
-    let mut missing = Check::new(&key, &commands).and(&fence, &FENCE_COMMANDS).run(redis).await?;
+    let mailbox = mailbox_key(group.stream_prefix(), shard, group.consumer_group());
+    let check = Check::new(&key, &commands).and(&fence, &HASH_COMMANDS).and(&mailbox, &HASH_COMMANDS);
+    let mut missing = check.run(redis).await?;
     if context.wait_replicas() > 0 {
         missing.extend(check_wait(redis, &key).await?);
     }

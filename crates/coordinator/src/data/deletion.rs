@@ -10,7 +10,7 @@ use rsc_actors::runtime::time::millis;
 use rsc_actors::storage::Storage;
 use rsc_group_core::{ShardSet, StoreVersion, lifecycle};
 use rsc_protocol::admin::DeleteGroupRequest;
-use rsc_protocol::keys::{dead_letter_key, fence_key, shard_key};
+use rsc_protocol::keys::{dead_letter_key, shard_key};
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::streams::{DeleteStreamRequest, DeleteStreamResponse, UnreadMessages};
 use rsc_protocol::{ErrorBody, ErrorCode, GroupKey};
@@ -25,6 +25,7 @@ use super::stream::{MAX_IN_FLIGHT, Stream, failed};
 use crate::admin::validate::{check_request, require_reason};
 use crate::metrics;
 use crate::stream::dead_letter::is_dead_letter_of;
+use crate::stream::managed_keys::shard_hashes;
 use crate::stream::stream_lock;
 
 /// Dead letters read and deleted at a time.
@@ -320,7 +321,7 @@ async fn delete_dead_letters(storage: &Storage, group: &GroupKey, token: &MutexT
     if is_shared {
         return Ok(());
     }
-    delete_key(storage, prefix, token, key, None).await
+    delete_key(storage, prefix, token, key, Vec::new()).await
 }
 
 /// Completes the stored deletion, if there is one. Every step is idempotent.
@@ -357,8 +358,8 @@ pub(super) async fn finish(data: &DataOperations, prefix: &str, token: MutexToke
             }
             let shards = deletion.shards.clone().into_iter();
             let deletions = shards.map(|shard| {
-                let fence = Some(fence_key(prefix, shard));
-                delete_key(&data.storage, prefix, &token, shard_key(prefix, shard), fence)
+                let hashes = shard_hashes(prefix, shard, stream.keys.groups().chain(deletion.groups.keys()));
+                delete_key(&data.storage, prefix, &token, shard_key(prefix, shard), hashes)
             });
             stream::iter(deletions)
                 .buffer_unordered(data.storage.concurrency(MAX_IN_FLIGHT))
@@ -373,21 +374,20 @@ pub(super) async fn finish(data: &DataOperations, prefix: &str, token: MutexToke
     data.storage.store.set_stream_settings(prefix, None).await.map_err(failed("finish a deletion", prefix))
 }
 
-/// Deletes a key and its shard fence while the stream mutex is certainly held, as in
+/// Deletes a key and the `hashes` in its slot while the stream mutex is certainly held, as in
 /// [`stream_lock::shard_deadlines`].
 async fn delete_key(
     storage: &Storage,
     prefix: &str,
     token: &MutexToken,
     key: String,
-    fence: Option<String>,
+    hashes: Vec<String>,
 ) -> Result<()> {
     let failed = failed("delete a key with UNLINK", &key);
     let (now, _) = storage.messages()?.time_and_length(&key).await.map_err(&failed)?;
     stream_lock::renew(storage, prefix, token).await?;
     let not_after = now.plus(millis(storage.settings.mutex_ttl));
-    let in_time =
-        storage.messages()?.delete_stream_key(&key, fence.as_deref(), not_after).await.map_err(&failed)?;
+    let in_time = storage.messages()?.delete_stream_key(&key, &hashes, not_after).await.map_err(&failed)?;
     report_progress();
     if in_time { Ok(()) } else { Err(CoordinatorError::store_timeout()) }
 }

@@ -11,7 +11,7 @@ use rsc_actors::error::{CoordinatorError, InDoubt, Result};
 use rsc_actors::storage::{Storage, retained};
 use rsc_actors::{Request, Response};
 use rsc_protocol::admin::{DeleteGroupRequest, GroupRemoval, GroupResponse};
-use rsc_protocol::keys::{fence_key, shard_key};
+use rsc_protocol::keys::shard_key;
 use rsc_protocol::{ErrorCode, GroupKey, ShardSet, Timestamp};
 use rsc_store::{MutexToken, StreamView};
 
@@ -154,7 +154,7 @@ async fn destroy_on(
     not_after: Timestamp,
 ) -> Result<()> {
     let key = shard_key(prefix, shard);
-    let in_time = storage.messages()?.destroy_group(&key, &fence_key(prefix, shard), name, not_after).await;
+    let in_time = storage.messages()?.destroy_group(prefix, shard, name, not_after).await;
     let in_time = in_time.map_err(failed("remove a consumer group with XGROUP DESTROY", &key))?;
     if in_time { Ok(()) } else { Err(CoordinatorError::store_timeout()) }
 }

@@ -7,6 +7,7 @@
 use rsc_actors::storage::{Storage, manifest};
 use rsc_group_core::{Group, ShardSet};
 use rsc_protocol::Timestamp;
+use rsc_protocol::keys::{fence_key, mailbox_key};
 use rsc_protocol::resize::Retire;
 use rsc_store::{Manifest, ManifestShard, MessageStore, ShardDeletion, ShardView, StoreError, StreamView};
 
@@ -134,6 +135,16 @@ pub(crate) async fn without_foreign_keys(
     Ok(managed)
 }
 
+/// Returns the keys that are deleted with a shard: its fence, and the mailboxes of `groups`.
+pub(crate) fn shard_hashes<'a>(
+    prefix: &str,
+    shard: u32,
+    groups: impl Iterator<Item = &'a String>,
+) -> Vec<String> {
+    let mailboxes = groups.map(|group| mailbox_key(prefix, shard, group));
+    mailboxes.chain([fence_key(prefix, shard)]).collect()
+}
+
 /// Deletes a removed shard if it is drained, and then records that in the manifest.
 pub(crate) async fn delete_shard(
     storage: &Storage,
@@ -144,7 +155,9 @@ pub(crate) async fn delete_shard(
     not_after: Timestamp,
 ) -> Result<ShardDeletion, StoreError> {
     let before = view(messages, prefix, shard).await?;
-    let outcome = messages.delete_shard(prefix, shard, coordinated, not_after).await?;
+    let manifest = storage.store.manifest(prefix).await?;
+    let hashes = shard_hashes(prefix, shard, manifest.groups.iter().chain(coordinated));
+    let outcome = messages.delete_shard(prefix, shard, coordinated, &hashes, not_after).await?;
     metrics::shard_deleted(outcome == ShardDeletion::Deleted);
     if outcome == ShardDeletion::Deleted {
         tracing::info!(prefix, shard, "deleted drained shard");

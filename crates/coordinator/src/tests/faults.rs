@@ -396,7 +396,7 @@ intercepted! {
     ) -> Result<BTreeMap<u32, DrainStatus>, StoreError>;
     fn shard_times(stream_prefix: &str, shards: &ShardSet) -> Result<BTreeMap<u32, Timestamp>, StoreError>;
     fn delete_shard(
-        stream_prefix: &str, shard: u32, coordinated: &[String], not_after: Timestamp
+        stream_prefix: &str, shard: u32, coordinated: &[String], hashes: &[String], not_after: Timestamp
     ) -> Result<ShardDeletion, StoreError>;
 }
 
@@ -413,8 +413,8 @@ intercepted! {
     fn shard_sizes(
         prefixes: &[String], nodes: &BTreeSet<String>, max_shard_count: u32
     ) -> Result<Vec<ShardSize>, StoreError>;
-    fn destroy_group(key: &str, fence: &str, name: &str, not_after: Timestamp) -> Result<bool, StoreError>;
-    fn delete_stream_key(key: &str, fence: Option<&str>, not_after: Timestamp) -> Result<bool, StoreError>;
+    fn destroy_group(prefix: &str, shard: u32, name: &str, not_after: Timestamp) -> Result<bool, StoreError>;
+    fn delete_stream_key(key: &str, hashes: &[String], not_after: Timestamp) -> Result<bool, StoreError>;
     fn time_and_length(key: &str) -> Result<(Timestamp, u64), StoreError>;
     fn preview_stream(key: &str, range: &MessageRange) -> Result<MessagePage, StoreError>;
     fn read_stream(key: &str, range: &MessageRange) -> Result<MessagePage, StoreError>;

@@ -55,7 +55,7 @@ pub(crate) struct Stream {
     pub(crate) owners: BTreeMap<usize, Owner>,
     /// The shard fence's `retained:` field, by group index.
     pub(crate) retained: BTreeMap<usize, RetainedKeys>,
-    /// The shard fence's `requests:` field, by group index.
+    /// The mailbox's `requests` field, by group index.
     pub(crate) requests: BTreeMap<usize, Vec<KeyRequest>>,
     /// The states to which a failover can return, oldest first.
     pub(crate) checkpoints: Vec<Checkpoint>,

@@ -71,22 +71,22 @@ pub trait StreamData: Send + Sync + 'static {
         max_shard_count: u32,
     ) -> Result<Vec<ShardSize>, StoreError>;
 
-    /// Removes a consumer group from `key`, if it has one of this name, and its fields from `fence`.
-    /// Returns `false`, and keeps them, after `not_after` on the key's server's clock.
+    /// Removes a consumer group from a shard, if it has one of this name, with its mailbox and its fields
+    /// of the fence. Returns `false`, and keeps them, after `not_after` on the shard's server's clock.
     async fn destroy_group(
         &self,
-        key: &str,
-        fence: &str,
+        prefix: &str,
+        shard: u32,
         name: &str,
         not_after: Timestamp,
     ) -> Result<bool, StoreError>;
 
-    /// Deletes `key` if it is a stream, and its `fence`. Returns `false`, and keeps them, after
-    /// `not_after` on their server's clock.
+    /// Deletes `key` if it is a stream, and the `hashes` in its slot. Returns `false`, and keeps them,
+    /// after `not_after` on their server's clock.
     async fn delete_stream_key(
         &self,
         key: &str,
-        fence: Option<&str>,
+        hashes: &[String],
         not_after: Timestamp,
     ) -> Result<bool, StoreError>;
 

@@ -298,6 +298,8 @@ pub trait StreamAdmin: Send + Sync + 'static {
     /// [`PendingUndecided`](rsc_protocol::resize::BlockReason::PendingUndecided) until those entries are
     /// acknowledged.
     ///
+    /// The `hashes`, which must be in the shard's slot, are deleted with it.
+    ///
     /// `not_after` is a deadline on the shard server's clock. It prevents a delayed command from
     /// deleting a stream that a later resize has recreated.
     ///
@@ -308,6 +310,7 @@ pub trait StreamAdmin: Send + Sync + 'static {
         stream_prefix: &str,
         shard: u32,
         coordinated: &[String],
+        hashes: &[String],
         not_after: Timestamp,
     ) -> Result<ShardDeletion, StoreError>;
 }

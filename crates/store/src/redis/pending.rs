@@ -3,13 +3,13 @@
 use async_trait::async_trait;
 use rsc_protocol::GroupKey;
 use rsc_protocol::hash::key_hash;
-use rsc_protocol::key_list::{KeyPage, page_of};
+use rsc_protocol::key_list::{KeyPage, page_field, page_of};
 use rsc_protocol::key_requests::{KeyRequest, parse_requests};
-use rsc_protocol::keys::{fence_key, shard_key};
+use rsc_protocol::keys::{fence_key, mailbox_key, shard_key};
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::pending::{MAX_REPORT_BYTES, ShardReport, parse_skips};
 use rsc_protocol::retained::{ExpiredRecord, RetainedKeys};
-use rsc_redis::ConnectionRole;
+use rsc_redis::{ConnectionRole, KeyHint, WrongTypeError};
 use tokio::time::Instant;
 
 use super::RedisStore;
@@ -31,9 +31,10 @@ impl PendingMessages for RedisStore {
         let prefix = group.stream_prefix();
         let key = shard_key(prefix, shard);
         let fence = fence_key(prefix, shard);
+        let mailbox = mailbox_key(prefix, shard, group.consumer_group());
         let mut arguments = vec![group.consumer_group().to_owned(), MAX_REPORT_BYTES.to_string()];
         arguments.extend(ids.iter().map(EntryId::to_string));
-        let reply = self.run_bulk(&SCRIPTS.pending, &[&key, &fence], &arguments).await?;
+        let reply = self.run_bulk(&SCRIPTS.pending, &[&key, &fence, &mailbox], &arguments).await?;
         let [now, count, entries, report, skips] = row(reply)?;
         let parse_entry = |entry| {
             let [id, idle, deliveries] = row(entry)?;
@@ -50,9 +51,9 @@ impl PendingMessages for RedisStore {
     }
 
     async fn blocked(&self, group: &GroupKey, shard: u32) -> Result<Option<ShardReport>, StoreError> {
-        let fence = fence_key(group.stream_prefix(), shard);
-        let arguments = [group.consumer_group().to_owned(), MAX_REPORT_BYTES.to_string()];
-        let [report, pages] = row(self.run_bulk(&SCRIPTS.blocked, &[&fence], &arguments).await?)?;
+        let mailbox = mailbox_key(group.stream_prefix(), shard, group.consumer_group());
+        let arguments = [MAX_REPORT_BYTES.to_string()];
+        let [report, pages] = row(self.run_bulk(&SCRIPTS.blocked, &[&mailbox], &arguments).await?)?;
         let Some(mut report) = ShardReport::decode(&bytes(report)?) else { return Ok(None) };
         let mut rows = Vec::new();
         // Each page follows its number.
@@ -65,10 +66,10 @@ impl PendingMessages for RedisStore {
 
     async fn key_view(&self, group: &GroupKey, shard: u32, key: &[u8]) -> Result<KeyView, StoreError> {
         let stream = shard_key(group.stream_prefix(), shard);
-        let fence = fence_key(group.stream_prefix(), shard);
-        let page = page_of(Some(key_hash(key)));
-        let arguments = [group.consumer_group().to_owned(), MAX_REPORT_BYTES.to_string(), page.to_string()];
-        let reply = self.run_bulk(&SCRIPTS.key_view, &[&stream, &fence], &arguments).await?;
+        let mailbox = mailbox_key(group.stream_prefix(), shard, group.consumer_group());
+        let page = page_field(page_of(Some(key_hash(key))));
+        let arguments = [group.consumer_group().to_owned(), MAX_REPORT_BYTES.to_string(), page];
+        let reply = self.run_bulk(&SCRIPTS.key_view, &[&stream, &mailbox], &arguments).await?;
         let [report, page, pending, newest_pending, requests] = row(reply)?;
         let KeyPage { keys: mut rows, is_cut_short } = KeyPage::decode(&bytes(page)?);
         rows.retain(|row| row.is_key(key));
@@ -96,10 +97,16 @@ impl PendingMessages for RedisStore {
         max_bytes: usize,
     ) -> Result<usize, StoreError> {
         let key = shard_key(group.stream_prefix(), shard);
-        let fence = fence_key(group.stream_prefix(), shard);
+        let mailbox = mailbox_key(group.stream_prefix(), shard, group.consumer_group());
         let mut arguments = vec![group.consumer_group().to_owned(), max_bytes.to_string()];
         arguments.extend(requests.iter().map(KeyRequest::to_string));
-        let accepted = number(self.run_bulk(&SCRIPTS.add_requests, &[&key, &fence], &arguments).await?)?;
+        let reply = self.run_bulk(&SCRIPTS.add_requests, &[&key, &mailbox], &arguments).await?;
+        let accepted = optional(reply, number)?.ok_or(WrongTypeError {
+            key: mailbox,
+            found: None,
+            expected: "a group's mailbox",
+            hint: KeyHint::Delete,
+        })?;
         let accepted = usize::try_from(accepted).ok().filter(|accepted| *accepted <= requests.len());
         accepted.ok_or_else(|| unexpected("more requests were accepted than sent"))
     }

@@ -90,7 +90,7 @@ scripts! {
     delete_acknowledged: lua!("groups", "drain", "large", "retention", "delete_acknowledged"),
     acknowledged: lua!("common", "groups", "drain", "large", "acknowledged"),
     delete_stream_key: lua!("common", "delete_stream_key"),
-    destroy_group: [KEY_LIST_LUA, lua!("common", "destroy_group")].concat().leak(),
+    destroy_group: lua!("common", "destroy_group"),
     length: lua!("length"),
     acl_probe: lua!("common", "acl_probe"),
     acl_check: lua!("common", "acl_check"),

@@ -7,7 +7,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use redis::Value;
 use rsc_group_core::ShardSet;
 use rsc_protocol::Timestamp;
-use rsc_protocol::keys::{fence_key, shard_key};
+use rsc_protocol::keys::shard_key;
 use rsc_redis::{CommandError, ConnectionRole};
 
 use super::reply::{bytes, list, number, parse_time, row, text, unexpected, variant};
@@ -97,12 +97,13 @@ impl StreamAdmin for RedisStore {
         stream_prefix: &str,
         shard: u32,
         coordinated: &[String],
+        hashes: &[String],
         not_after: Timestamp,
     ) -> Result<ShardDeletion, StoreError> {
         let key = shard_key(stream_prefix, shard);
-        let fence = fence_key(stream_prefix, shard);
+        let keys: Vec<&str> = [&key].into_iter().chain(hashes).map(String::as_str).collect();
         let not_after = vec![not_after.as_millis().to_string().into_bytes()];
-        Ok(match run_check(self, &SCRIPTS.delete_shard, &[&key, &fence], coordinated, &not_after).await? {
+        Ok(match run_check(self, &SCRIPTS.delete_shard, &keys, coordinated, &not_after).await? {
             DrainReply::TooLate => ShardDeletion::TooLate,
             DrainReply::Absent => ShardDeletion::Absent,
             DrainReply::Drained { .. } => ShardDeletion::Deleted,

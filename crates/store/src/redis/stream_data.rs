@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use async_trait::async_trait;
 use rsc_protocol::Timestamp;
-use rsc_protocol::keys::{fence_key, shard_key};
+use rsc_protocol::keys::{fence_key, mailbox_key, shard_key};
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::ordering::{PublishStatus, ShardLayout};
 use rsc_redis::{ConnectionRole, ServerError, SettingNameStyle};
@@ -78,23 +78,26 @@ impl StreamData for RedisStore {
 
     async fn destroy_group(
         &self,
-        key: &str,
-        fence: &str,
+        prefix: &str,
+        shard: u32,
         name: &str,
         not_after: Timestamp,
     ) -> Result<bool, StoreError> {
         let arguments = [name.to_owned(), not_after.as_millis().to_string()];
-        Ok(number(self.run_bulk(&SCRIPTS.destroy_group, &[key, fence], &arguments).await?)? != 0)
+        let key = shard_key(prefix, shard);
+        let fence = fence_key(prefix, shard);
+        let mailbox = mailbox_key(prefix, shard, name);
+        Ok(number(self.run_bulk(&SCRIPTS.destroy_group, &[&key, &fence, &mailbox], &arguments).await?)? != 0)
     }
 
     async fn delete_stream_key(
         &self,
         key: &str,
-        fence: Option<&str>,
+        hashes: &[String],
         not_after: Timestamp,
     ) -> Result<bool, StoreError> {
         let arguments = [not_after.as_millis().to_string()];
-        let keys: Vec<&str> = [key].into_iter().chain(fence).collect();
+        let keys: Vec<&str> = [key].into_iter().chain(hashes.iter().map(String::as_str)).collect();
         let reply = self.run_bulk(&SCRIPTS.delete_stream_key, &keys, &arguments).await?;
         Ok(number(reply)? != 0)
     }

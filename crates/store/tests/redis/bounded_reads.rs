@@ -16,6 +16,7 @@ use rsc_testkit::RedisServer;
 use crate::support::stores::store;
 
 const FENCE: &str = "orders:fence:{orders:0}";
+const MAILBOX: &str = "orders:{orders:0}:g:mailbox";
 const LAYOUT: ShardLayout = ShardLayout { epoch: 10, shard_count: 1, previous_shard_count: 1 };
 /// Defines `junk` for a script. It is several times [`MAX_SENT_BYTES`].
 const JUNK: &str = "local junk = string.rep('7', 2 * 1048576)";
@@ -24,7 +25,7 @@ const MAX_SENT_BYTES: u64 = 512 << 10;
 fn setup(script: &str) -> (RedisServer, RedisStore) {
     let server = RedisServer::start();
     server.exec(&["XGROUP", "CREATE", "orders:0", "g", "0", "MKSTREAM"]);
-    server.exec(&["EVAL", &format!("{JUNK} {script}"), "2", "orders:0", FENCE]);
+    server.exec(&["EVAL", &format!("{JUNK} {script}"), "3", "orders:0", FENCE, MAILBOX]);
     let store = store(server.url());
     (server, store)
 }
@@ -50,8 +51,8 @@ async fn leaves_junk_in_a_fence_and_a_shard_in_redis() {
     // fence, a sample that includes a large field would make it count as damaged.
     let many_fields =
         "for i = 1, 20000 do redis.call('HSET', KEYS[2], 'owner:' .. i, string.rep('x', 40)) end";
-    let large_fields = "redis.call('HSET', KEYS[2], '', junk, junk, '', 'after:1', junk, 'report:g', junk, 'skip:g', junk, \
-         'keys:0:g', junk, 'requests:g', junk)";
+    let large_fields = "redis.call('HSET', KEYS[2], '', junk, junk, '', 'after:1', junk, 'skip:g', junk) \
+         redis.call('HSET', KEYS[3], 'report', junk, 'keys:0', junk, 'requests', junk)";
     for fill_fence in [many_fields, large_fields] {
         assert_junk_stays_in_redis(fill_fence).await;
     }

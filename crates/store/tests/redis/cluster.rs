@@ -7,6 +7,7 @@ use crate::support::{
     commit_until_applied, create_group, eventually, expect_applied, full_write, group, lock_and_load, token,
 };
 use rsc_group_core::ShardSet;
+use rsc_protocol::keys::{fence_key, mailbox_key};
 use rsc_protocol::{GroupKey, StoreRevision};
 use rsc_store::{
     Conflict, DrainStatus, GroupIndex, HealthCheck, LockResult, MetadataStore, ReadResult, RedisMode,
@@ -85,8 +86,11 @@ async fn routes_groups_and_shards_to_every_master() {
     );
     assert_eq!(store.existing_streams("orders", 0..70).await.unwrap(), shards);
     let times = store.shard_times("orders", &shards).await.unwrap();
-    let deleted =
-        store.delete_shard("orders", 7, &["billing".to_owned()], times[&7].plus(60_000)).await.unwrap();
+    let hashes = [fence_key("orders", 7), mailbox_key("orders", 7, "billing")];
+    let deleted = store
+        .delete_shard("orders", 7, &["billing".to_owned()], &hashes, times[&7].plus(60_000))
+        .await
+        .unwrap();
     assert_eq!(deleted, ShardDeletion::Deleted);
 }
 

@@ -95,7 +95,7 @@ async fn drops_the_boundaries_of_epochs_without_messages() {
 async fn exists_only_with_its_shard() {
     let (server, store) = setup();
     raise(&store, 10).await;
-    store.delete_shard("orders", 0, &["g".to_owned()], Timestamp::MAX).await.unwrap();
+    store.delete_shard("orders", 0, &["g".to_owned()], &[FENCE.to_owned()], Timestamp::MAX).await.unwrap();
     assert_eq!(raise(&store, 20).await, ShardFence::default());
     assert!(!server.exists(FENCE));
 }

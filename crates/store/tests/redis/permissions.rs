@@ -122,14 +122,14 @@ async fn drain_check_and_shard_deletion_fail_with_missing_permission() {
             };
             assert!(text.to_string().contains("orders:0"), "{command}: {text}");
         }
-        let deleting = store.delete_shard("orders", 0, &coordinated, rsc_protocol::Timestamp::MAX);
+        let deleting = store.delete_shard("orders", 0, &coordinated, &[], rsc_protocol::Timestamp::MAX);
         let Err(StoreError::Rejected(text)) = without_permission(&server, command, deleting).await else {
             panic!("{command}: deleted");
         };
         assert!(text.to_string().contains("orders:0"), "{command}: {text}");
         assert!(server.exists("orders:0"), "{command}");
         assert_eq!(
-            store.delete_shard("orders", 0, &coordinated, rsc_protocol::Timestamp::MAX).await.unwrap(),
+            store.delete_shard("orders", 0, &coordinated, &[], rsc_protocol::Timestamp::MAX).await.unwrap(),
             ShardDeletion::Deleted
         );
     }
@@ -243,8 +243,10 @@ async fn documented_permissions_are_sufficient() {
     assert_eq!(store.history(&group, None, 5).await.unwrap().entries.len(), 1);
     store.check_drained("orders", &shards, &["billing".into()]).await.unwrap();
     server.exec(&["XDEL", "orders:0", "1-1"]);
-    let deletion =
-        store.delete_shard("orders", 0, &["billing".into()], rsc_protocol::Timestamp::MAX).await.unwrap();
+    let deletion = store
+        .delete_shard("orders", 0, &["billing".into()], &[], rsc_protocol::Timestamp::MAX)
+        .await
+        .unwrap();
     assert_eq!(deletion, ShardDeletion::Deleted);
     store.ping().await.unwrap();
     let access = store.check_access(std::slice::from_ref(&group)).await.unwrap();

@@ -90,7 +90,7 @@ async fn reloads_flushed_scripts() {
     store.check_drained("orders", &ShardSet::from([0]), &[]).await.unwrap();
     flush();
     assert_eq!(
-        store.delete_shard("orders", 0, &[], rsc_protocol::Timestamp::MAX).await.unwrap(),
+        store.delete_shard("orders", 0, &[], &[], rsc_protocol::Timestamp::MAX).await.unwrap(),
         ShardDeletion::Absent
     );
 }
@@ -181,7 +181,7 @@ async fn script_keys_share_one_slot() {
         assert!(checks.values().all(|check| matches!(check, DrainStatus::Empty { key_exists: true, .. })));
         for shard in shards.iter() {
             let deletion = store
-                .delete_shard(stream_prefix, shard, &coordinated, rsc_protocol::Timestamp::MAX)
+                .delete_shard(stream_prefix, shard, &coordinated, &[], rsc_protocol::Timestamp::MAX)
                 .await
                 .unwrap();
             assert_eq!(deletion, ShardDeletion::Deleted);

@@ -45,7 +45,7 @@ async fn check(store: &RedisStore) -> DrainStatus {
 }
 
 async fn deletion(store: &RedisStore) -> ShardDeletion {
-    store.delete_shard("orders", 0, &billing(), rsc_protocol::Timestamp::MAX).await.unwrap()
+    store.delete_shard("orders", 0, &billing(), &[], rsc_protocol::Timestamp::MAX).await.unwrap()
 }
 
 fn billing() -> [String; 1] {
@@ -211,10 +211,11 @@ async fn deletion_can_be_retried_after_lost_reply() {
     let store = store_with_timeout(proxy.redis_url(), Duration::from_secs(10));
     store.ping().await.unwrap();
     proxy.disconnect_on_next_reply();
-    let error = store.delete_shard("orders", 0, &billing(), rsc_protocol::Timestamp::MAX).await.unwrap_err();
+    let error =
+        store.delete_shard("orders", 0, &billing(), &[], rsc_protocol::Timestamp::MAX).await.unwrap_err();
     assert!(matches!(error, StoreError::Unavailable(_)), "{error:?}");
     assert_eq!(
-        store.delete_shard("orders", 0, &billing(), rsc_protocol::Timestamp::MAX).await.unwrap(),
+        store.delete_shard("orders", 0, &billing(), &[], rsc_protocol::Timestamp::MAX).await.unwrap(),
         ShardDeletion::Absent
     );
     assert_eq!(check(&direct_store).await, DrainStatus::Empty { key_exists: false, dangling: 0 });
@@ -228,7 +229,8 @@ async fn deletes_nothing_when_writes_are_rejected() {
     let server = RedisServer::start();
     let store = provisioned(&server, &["billing"]).await;
     server.exec(&["CONFIG", "SET", "min-replicas-to-write", "1"]);
-    let error = store.delete_shard("orders", 0, &billing(), rsc_protocol::Timestamp::MAX).await.unwrap_err();
+    let error =
+        store.delete_shard("orders", 0, &billing(), &[], rsc_protocol::Timestamp::MAX).await.unwrap_err();
     assert!(
         matches!(&error, StoreError::Rejected(text) if text.to_string().contains("NOREPLICAS")),
         "{error:?}"

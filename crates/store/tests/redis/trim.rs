@@ -1,6 +1,7 @@
 //! The retention scripts remove exactly the old, acknowledged messages.
 
 use rsc_protocol::Timestamp;
+use rsc_protocol::keys::mailbox_key;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::streams::RetentionHoldReason;
 use rsc_store::{RedisStore, StreamData, StreamReads, Trim, TrimScope};
@@ -154,8 +155,8 @@ async fn limits_its_work_and_obeys_the_deadline() {
     server.exec(&["XGROUP", "CREATE", KEY, "billing", "1-14999"]);
     let late = store.trim(&scope(0), u64::MAX, Some(Timestamp::MIN)).await.unwrap();
     assert_eq!(late, Trim { more: true, ..Trim::default() });
-    assert!(!store.destroy_group(KEY, FENCE, "billing", Timestamp::MIN).await.unwrap());
-    assert!(!store.delete_stream_key(KEY, None, Timestamp::MIN).await.unwrap());
+    assert!(!store.destroy_group("orders", 0, "billing", Timestamp::MIN).await.unwrap());
+    assert!(!store.delete_stream_key(KEY, &[], Timestamp::MIN).await.unwrap());
     for expected in [(10_100, true), (4_899, false)] {
         let trimmed = store.trim(&scope(0), u64::MAX, Some(Timestamp::MAX)).await.unwrap();
         assert_eq!((trimmed.count, trimmed.more), expected);
@@ -203,15 +204,11 @@ async fn does_not_copy_a_large_message_at_rest() {
 }
 
 #[tokio::test]
-async fn destroying_a_group_removes_only_its_fields_from_the_fence() {
+async fn destroying_a_group_removes_only_its_mailbox_and_its_fields_of_the_fence() {
     let (server, store) = shard(1);
     server.exec(&["XGROUP", "CREATE", KEY, "billing", "0"]);
     for field in [
         "owner:billing",
-        "report:billing",
-        "keys:0:billing",
-        "keys:255:billing",
-        "requests:billing",
         "skip:billing",
         "retained:billing",
         "retained-ended:billing",
@@ -220,6 +217,10 @@ async fn destroying_a_group_removes_only_its_fields_from_the_fence() {
     ] {
         server.exec(&["HSET", FENCE, field, "x"]);
     }
-    assert!(store.destroy_group(KEY, FENCE, "billing", Timestamp::MAX).await.unwrap());
+    for group in ["billing", "mail"] {
+        server.exec(&["HSET", &mailbox_key("orders", 0, group), "report", "x"]);
+    }
+    assert!(store.destroy_group("orders", 0, "billing", Timestamp::MAX).await.unwrap());
+    assert_eq!(server.query::<Vec<String>>(&["KEYS", "*:mailbox"]), [mailbox_key("orders", 0, "mail")]);
     assert_eq!(server.query::<Vec<String>>(&["HKEYS", FENCE]), ["skip:mail"]);
 }

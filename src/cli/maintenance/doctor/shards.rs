@@ -121,7 +121,7 @@ impl UncheckedStreams {
     }
 }
 
-/// Returns the commands that the user may not run on a stream's shards and shard fences.
+/// Returns the commands that the user may not run on a stream's shards, shard fences and mailboxes.
 async fn denied_commands(redis: &RedisContext, prefix: &str) -> Result<Vec<String>, StoreError> {
     let denied = redis.store.missing_shard_permissions(&BTreeSet::from([prefix])).await?;
     Ok(denied.into_iter().flat_map(|denied| denied.commands).collect())

@@ -9,11 +9,11 @@ use rsc_consumer_core::{
 use rsc_protocol::GroupKey;
 use rsc_protocol::envelope::{self, dead_letter};
 use rsc_protocol::key_list::page_field;
-use rsc_protocol::key_requests::{KeyRequest, REQUESTS_FIELD_PREFIX};
-use rsc_protocol::keys::{dead_letter_key, fence_key, shard_key};
+use rsc_protocol::key_requests::{KeyRequest, REQUESTS_FIELD};
+use rsc_protocol::keys::{dead_letter_key, fence_key, mailbox_key, shard_key};
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::ordering::OWNER_FIELD_PREFIX;
-use rsc_protocol::pending::{REPORT_FIELD_PREFIX, SKIP_FIELD_PREFIX};
+use rsc_protocol::pending::{REPORT_FIELD, SKIP_FIELD_PREFIX};
 use serde_json::json;
 
 use super::scripts::{self, Script};
@@ -31,6 +31,7 @@ pub struct Commands {
     /// The shard's stream key.
     pub(crate) shard: String,
     pub(crate) fence: String,
+    pub(super) mailbox: String,
     consumer_name: String,
     uses_xackdel: bool,
 }
@@ -42,6 +43,7 @@ impl Commands {
             group: group.clone(),
             shard: shard_key(group.stream_prefix(), shard),
             fence: fence_key(group.stream_prefix(), shard),
+            mailbox: mailbox_key(group.stream_prefix(), shard, group.consumer_group()),
             consumer_name: consumer_name.to_owned(),
             uses_xackdel,
         }
@@ -142,18 +144,19 @@ impl Commands {
     }
 
     pub(super) fn prune_skips(&self) -> Cmd {
-        let mut command = self.script(&scripts::PRUNE_SKIPS);
+        let mut command = self.script(&scripts::PRUNE_SKIPS, &[&self.fence]);
         command.arg(self.field(SKIP_FIELD_PREFIX));
         command
     }
 
     pub(super) fn requests(&self) -> Cmd {
-        self.fence_field(&self.field(REQUESTS_FIELD_PREFIX))
+        let mut command = ::redis::cmd("HGET");
+        command.arg(&self.mailbox).arg(REQUESTS_FIELD);
+        command
     }
 
     pub(super) fn drop_requests(&self, ended: &[KeyRequest]) -> Cmd {
-        let mut command = self.script(&scripts::DROP_REQUESTS);
-        command.arg(self.field(REQUESTS_FIELD_PREFIX));
+        let mut command = self.script(&scripts::DROP_REQUESTS, &[&self.mailbox]);
         for request in ended {
             command.arg(request.to_string());
         }
@@ -161,26 +164,30 @@ impl Commands {
     }
 
     pub(super) fn read_key_list(&self) -> Cmd {
-        self.script(&scripts::READ_KEY_LIST)
+        let mut command = ::redis::cmd("EVAL");
+        command.arg(&*scripts::READ_KEY_LIST).arg(1).arg(&self.mailbox);
+        command
     }
 
     pub(super) fn as_owner(&self, check: &OwnerCheck, step: &OwnerStep) -> Cmd {
-        let mut command = self.script(match step {
-            OwnerStep::TakeOver => &scripts::TAKE_OVER,
-            OwnerStep::Acknowledge(_) => &scripts::ACKNOWLEDGE,
-            OwnerStep::StoreReport { .. } => &scripts::STORE_REPORT,
-            OwnerStep::StoreRecord { .. } => &scripts::STORE_RECORD,
-            OwnerStep::PollRecords(_) => &scripts::POLL_RECORDS,
-        });
+        let mut command = match step {
+            OwnerStep::TakeOver => self.script(&scripts::TAKE_OVER, &[&self.fence]),
+            OwnerStep::Acknowledge(_) => self.script(&scripts::ACKNOWLEDGE, &[&self.fence]),
+            OwnerStep::StoreReport { .. } => {
+                self.script(&scripts::STORE_REPORT, &[&self.fence, &self.mailbox])
+            }
+            OwnerStep::StoreRecord { .. } => self.script(&scripts::STORE_RECORD, &[&self.fence]),
+            OwnerStep::PollRecords(_) => self.script(&scripts::POLL_RECORDS, &[&self.fence]),
+        };
         command.arg(self.field(OWNER_FIELD_PREFIX)).arg(&check.expected);
         command.arg(&check.name).arg(check.confirmed_count).arg(check.new_count);
         match step {
             OwnerStep::TakeOver => {}
             OwnerStep::Acknowledge(ids) => append(&mut command, &self.acknowledge(ids)),
             OwnerStep::StoreReport { report, pages } => {
-                command.arg(self.field(REPORT_FIELD_PREFIX)).arg(report);
+                command.arg(REPORT_FIELD).arg(report);
                 for (number, json) in pages {
-                    command.arg(page_field(*number, self.group.consumer_group())).arg(json);
+                    command.arg(page_field(*number)).arg(json);
                 }
             }
             OwnerStep::StoreRecord { record_id, record } => {
@@ -204,7 +211,7 @@ impl Commands {
             "ended": update.ended,
             "isLast": update.is_last,
         });
-        let mut command = self.script(&scripts::UPDATE_RECORD);
+        let mut command = self.script(&scripts::UPDATE_RECORD, &[&self.fence]);
         command.arg(&update.record_id).arg(changes.to_string());
         command
     }
@@ -268,10 +275,11 @@ impl Commands {
         command
     }
 
-    /// Starts a script whose keys are the shard and its fence, and whose first argument is the group.
-    fn script(&self, script: &Script) -> Cmd {
+    /// Starts a script whose keys are the shard and `hashes`, and whose first argument is the group.
+    fn script(&self, script: &Script, hashes: &[&str]) -> Cmd {
         let mut command = ::redis::cmd("EVAL");
-        command.arg(&**script).arg(2).arg(&self.shard).arg(&self.fence).arg(self.group.consumer_group());
+        command.arg(&**script).arg(1 + hashes.len()).arg(&self.shard).arg(hashes);
+        command.arg(self.group.consumer_group());
         command
     }
 

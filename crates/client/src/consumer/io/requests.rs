@@ -27,7 +27,8 @@ pub trait Connection: Sync {
     ) -> impl Future<Output = Vec<Result<Value, CommandError>>> + Send;
 }
 
-/// Executes a request that consists only of commands on the shard, its fence or the dead letters.
+/// Executes a request that consists only of commands on the shard, its fence, the mailbox or the dead
+/// letters.
 ///
 /// # Errors
 /// Returns the first failure. Also fails for any other request, which the caller has to answer itself.
@@ -159,16 +160,8 @@ impl<C: Connection> Shard<'_, C> {
                 _ => Err(malformed_records()),
             },
             (Ok(_), _) => Ok(Reply::Done),
-            // Another client has overwritten the fence.
             (Err(CommandError::Rejected(error)), _) if error.code == "NOFENCE" => {
-                let key = self.commands.fence.clone();
-                let damage = WrongTypeError {
-                    key,
-                    found: None,
-                    expected: "a shard's ownership record",
-                    hint: KeyHint::Delete,
-                };
-                Err(CommandError::NotSent(damage.into()))
+                Err(wrong_type(&self.commands.fence, "a shard's ownership record"))
             }
             (Err(failure), _) => Err(failure),
         }
@@ -210,7 +203,12 @@ impl<C: Connection> Shard<'_, C> {
             _ => Ok(Vec::new()),
         };
         let has_skips = !next_list()?.is_empty();
-        let requests = parse_requests(&String::from_utf8_lossy(&next_list()?));
+        let requests = match next_list() {
+            Err(CommandError::Rejected(error)) if error.code == "WRONGTYPE" => {
+                return Err(wrong_type(&commands.mailbox, "a group's mailbox"));
+            }
+            list => parse_requests(&String::from_utf8_lossy(&list?)),
+        };
         if !has_skips {
             return Ok(Reply::Requests { skipped: Vec::new(), requests });
         }
@@ -242,6 +240,12 @@ fn parse_key_list(reply: &Value) -> Result<Reply, CommandError> {
 
 pub(super) fn only_reply(mut replies: Vec<Result<Value, CommandError>>) -> Result<Value, CommandError> {
     replies.pop().unwrap_or_else(|| Err(CommandError::missing_reply()))
+}
+
+/// Returns the error for a key that another client has overwritten.
+fn wrong_type(key: &str, expected: &'static str) -> CommandError {
+    let damage = WrongTypeError { key: key.to_owned(), found: None, expected, hint: KeyHint::Delete };
+    CommandError::NotSent(damage.into())
 }
 
 fn malformed_records() -> CommandError {

@@ -26,8 +26,8 @@ const MAX_CLEANUP_DELAY: Duration = Duration::from_secs(600);
 pub(crate) struct ShardIo {
     context: Arc<Context>,
     pub(crate) lease: Arc<ShardLease>,
-    /// Set if the fence's key had the wrong type when its script last ran.
-    pub(crate) fence_damage: Mutex<Option<RedisClientError>>,
+    /// Set if the fence or the mailbox has had the wrong type since the owner's last successful step.
+    pub(crate) key_damage: Mutex<Option<RedisClientError>>,
     /// Whether Redis has lacked the shard or its group since the last successful read.
     is_missing: AtomicBool,
     /// Notified after a request that can leave a consumer name behind.
@@ -60,7 +60,7 @@ impl ShardIo {
         ShardIo {
             context,
             lease: Arc::new(lease),
-            fence_damage: Mutex::default(),
+            key_damage: Mutex::default(),
             is_missing: AtomicBool::new(false),
             may_have_added_name: Notify::new(),
         }
@@ -95,10 +95,12 @@ impl ShardIo {
         }
         match (&answer, request) {
             (Ok(_), Request::Read { .. }) => self.is_missing.store(false, Ordering::Relaxed),
-            (Ok(_), Request::AsOwner(..)) => *self.fence_damage.lock() = None,
-            (Err(failure), Request::AsOwner(..)) if failure.kind == RequestErrorKind::NotSent => {
+            (Ok(_), Request::AsOwner(..)) => *self.key_damage.lock() = None,
+            (Err(failure), Request::AsOwner(..) | Request::ReadRequests { .. })
+                if failure.kind == RequestErrorKind::NotSent =>
+            {
                 if let Some(damage @ RedisClientError::WrongType(_)) = failure.cause.downcast_ref() {
-                    *self.fence_damage.lock() = Some(damage.clone());
+                    *self.key_damage.lock() = Some(damage.clone());
                 }
             }
             _ => {}

@@ -1,6 +1,12 @@
 -- Adds requests to a shard's list, and drops those that have ended. Follows requests.lua.
 -- ARGV: 2 the length in bytes up to which the list may grow, then the requests
 -- Returns the number of requests, from the first one on, that are now in the list or have ended.
+-- Returns nil if the mailbox has another type.
+local mailbox_type = redis.call('TYPE', mailbox).ok
+if mailbox_type ~= 'hash' and mailbox_type ~= 'none' then
+  return false
+end
+
 local max_bytes = math.min(tonumber(ARGV[2]), MAX_REQUESTS_BYTES)
 local requests, is_listed, length = {}, {}, 0
 
@@ -33,6 +39,6 @@ local list = table.concat(requests, ' ')
 if cursor and list ~= stored then
   -- A no-op write, so that the script also runs at maxmemory. See allow_oom in common.lua.
   redis.call('XACK', shard, '', '0-0')
-  redis.call('HSET', fence, 'requests:' .. group, list)
+  redis.call('HSET', mailbox, 'requests', list)
 end
 return accepted

@@ -1,13 +1,13 @@
 -- Reads what a shard has on one key (protocol: "Key status"). It writes nothing and copies no payload.
 -- Follows key_list.lua and requests.lua.
--- ARGV: 2 the size limit of a report, 3 the number of the key's page
+-- ARGV: 2 the size limit of a report, 3 the field of the key's page
 -- Returns { report, page, the pending IDs on that page, the newest pending ID or nil, the open requests
 -- to skip a backlog }. A report that is missing or too large is ''.
-local report = fence_field('report:' .. group)
+local report = mailbox_field('report')
 if #report > tonumber(ARGV[2]) then
   report = ''
 end
-local page = fence_field(page_field(ARGV[3], group))
+local page = mailbox_field(ARGV[3])
 if #page > MAX_PAGE_BYTES then
   page = '?'
 end

@@ -1,19 +1,19 @@
--- The list of requests in a shard's fence (protocol: "Requests"). Follows drain.lua and envelope.lua.
--- KEYS: 1 shard stream, 2 its fence
+-- The list of requests in a group's mailbox (protocol: "Requests"). Follows drain.lua and envelope.lua.
+-- KEYS: 1 shard stream, 2 the group's mailbox
 -- ARGV: 1 group
 local MAX_REQUESTS_BYTES = 65536
 
-local shard, fence, group = KEYS[1], KEYS[2], ARGV[1]
+local shard, mailbox, group = KEYS[1], KEYS[2], ARGV[1]
 -- The group's last delivered ID, or false if the shard or the group is missing.
 local cursor = redis.call('TYPE', shard).ok == 'stream' and last_delivered(shard, group) or false
 
--- Returns a field of the fence, or ''. A damaged fence has no fields.
-local function fence_field(field)
-  return redis.pcall('HMGET', fence, field)[1] or ''
+-- Returns a field of the mailbox, or ''. A damaged mailbox has no fields.
+local function mailbox_field(field)
+  return redis.call('TYPE', mailbox).ok == 'hash' and redis.call('HGET', mailbox, field) or ''
 end
 
 local function stored_requests()
-  local list = fence_field('requests:' .. group)
+  local list = mailbox_field('requests')
   return #list <= MAX_REQUESTS_BYTES and list or ''
 end
 

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use redis::{Cmd, Value};
-use rsc_protocol::keys::{fence_key, shard_key};
+use rsc_protocol::keys::{fence_key, mailbox_key, shard_key};
 use rsc_redis::{CommandError, ConnectionRole, ServerError, SettingNameStyle, text, unexpected};
 use tokio::time::Instant;
 
@@ -133,8 +133,8 @@ impl RedisStore {
         }
     }
 
-    /// Returns the permissions missing on shard 0 of each stream and on its fence, which represent
-    /// all its shards.
+    /// Returns the permissions missing on shard 0 of each stream, its fence and a mailbox, which
+    /// represent all its shards.
     ///
     /// # Errors
     /// Fails if Redis is unavailable.
@@ -161,7 +161,9 @@ impl RedisStore {
                 commands: Vec::new(),
                 key_denied: true,
             });
-            entry.commands.push(name.to_owned());
+            if !entry.commands.iter().any(|listed| listed == name) {
+                entry.commands.push(name.to_owned());
+            }
             // Redis says "no permissions to access" for keys and "to run" for commands.
             entry.key_denied &= error.message.contains("access");
         }
@@ -169,7 +171,8 @@ impl RedisStore {
     }
 }
 
-/// Returns a no-op form of each command that the coordinator runs on a shard and its fence.
+/// Returns a no-op form of each command that the coordinator runs on a shard, its fence and its
+/// mailboxes.
 ///
 /// Redis checks permissions first, so an invalid argument turns a write into a no-op, and keeps a read
 /// from returning what an application wrote. A command that has no such argument gets an unused name.
@@ -188,8 +191,11 @@ fn shard_probes(stream_prefix: &str) -> Vec<(&'static str, String, Cmd)> {
     // The hash tags keep these keys on the shard's server.
     let unused_shard = format!("{shard}:{{{shard}}}:{unused}");
     let unused_fence = format!("{fence}-{unused}");
+    let mailbox = mailbox_key(stream_prefix, 0, &unused);
+    let on_mailbox = |name, after: &[&str]| call(name, &mailbox, &[&[mailbox.as_str()], after].concat());
+    let script_on = |key: &str| call("EVALSHA", key, &["0000000000000000000000000000000000000000", "1", key]);
     vec![
-        call("EVALSHA", &shard, &["0000000000000000000000000000000000000000", "1", &shard]),
+        script_on(&shard),
         on_shard("TYPE", &[]),
         call("XINFO|GROUPS", &shard, &[&unused_shard]),
         on_shard("XINFO|STREAM", &["x"]),
@@ -210,5 +216,11 @@ fn shard_probes(stream_prefix: &str) -> Vec<(&'static str, String, Cmd)> {
         on_fence("HSET", &["", "", ""]),
         on_fence("HDEL", &[""]),
         call("UNLINK", &shard, &[&format!("{fence}:{unused}")]),
+        script_on(&mailbox),
+        on_mailbox("TYPE", &[]),
+        on_mailbox("HGET", &[""]),
+        on_mailbox("HSET", &["", "", ""]),
+        on_mailbox("HDEL", &[""]),
+        on_mailbox("UNLINK", &[]),
     ]
 }

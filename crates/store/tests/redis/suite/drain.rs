@@ -20,7 +20,7 @@ pub(crate) async fn missing_shard_is_drained(fixture: &Backend) {
     assert!(none.is_empty());
     let deletion = fixture
         .messages()
-        .delete_shard("orders", 5, &coordinated(), rsc_protocol::Timestamp::MAX)
+        .delete_shard("orders", 5, &coordinated(), &[], rsc_protocol::Timestamp::MAX)
         .await
         .unwrap();
     assert_eq!(deletion, ShardDeletion::Absent);
@@ -34,19 +34,19 @@ pub(crate) async fn deletes_empty_shard_before_deadline(fixture: &Backend) {
     }
     // A call that arrives after its deadline deletes nothing.
     let past = rsc_protocol::Timestamp::from_millis(1);
-    let late = fixture.messages().delete_shard("orders", 3, &coordinated(), past).await.unwrap();
+    let late = fixture.messages().delete_shard("orders", 3, &coordinated(), &[], past).await.unwrap();
     assert_eq!(late, ShardDeletion::TooLate);
     assert_eq!(fixture.key_type("orders:3"), "stream");
     let deletion = fixture
         .messages()
-        .delete_shard("orders", 3, &coordinated(), rsc_protocol::Timestamp::MAX)
+        .delete_shard("orders", 3, &coordinated(), &[], rsc_protocol::Timestamp::MAX)
         .await
         .unwrap();
     assert_eq!(deletion, ShardDeletion::Deleted);
     assert_eq!(fixture.key_type("orders:3"), "none");
     let again = fixture
         .messages()
-        .delete_shard("orders", 3, &coordinated(), rsc_protocol::Timestamp::MAX)
+        .delete_shard("orders", 3, &coordinated(), &[], rsc_protocol::Timestamp::MAX)
         .await
         .unwrap();
     assert_eq!(again, ShardDeletion::Absent);

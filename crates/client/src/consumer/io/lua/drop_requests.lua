@@ -1,14 +1,15 @@
 -- Drops requests that have ended (protocol: "Requests").
 --
--- KEYS: the shard and its fence.
--- ARGV: the consumer group, the field of the requests, and then the text of each one to drop.
+-- KEYS: the shard and the group's mailbox.
+-- ARGV: the consumer group, and then the text of each request to drop.
 
 local has_ended = {}
-for position = 3, #ARGV do
+for position = 2, #ARGV do
   has_ended[ARGV[position]] = true
 end
-local stored = redis.call('HGET', KEYS[2], ARGV[2])
-if not stored then
+-- The read that follows this script reports a damaged mailbox.
+local stored = redis.pcall('HGET', KEYS[2], 'requests')
+if type(stored) ~= 'string' then
   return 0
 end
 local remaining = {}
@@ -19,4 +20,4 @@ for request in string.gmatch(stored, '%S+') do
 end
 -- The empty XACK lets the script write at `maxmemory`.
 redis.pcall('XACK', KEYS[1], ARGV[1], '0-0')
-return redis.call('HSET', KEYS[2], ARGV[2], table.concat(remaining, ' '))
+return redis.call('HSET', KEYS[2], 'requests', table.concat(remaining, ' '))
