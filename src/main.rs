@@ -1,13 +1,12 @@
 //! The `rsc` binary: the coordinator server and its command-line tools.
 //!
-//! Each module imports only from those before it: `config`, `auth`,
-//! `diagnostics`, `telemetry`, `services`, `console`, `http`, `server`, `cli`.
+//! Each module imports only from those before it: `config`, `auth`, `telemetry`, `services`,
+//! `console`, `http`, `server`, `cli`.
 
 mod auth;
 mod cli;
 mod config;
 mod console;
-mod diagnostics;
 mod http;
 mod server;
 mod services;
@@ -16,7 +15,7 @@ mod telemetry;
 use std::process::ExitCode;
 
 use rsc_cli::admin::AdminCommand;
-use rsc_cli::process::stdio::{print, print_document, print_error};
+use rsc_process::stdio::{print, print_document, print_error};
 use rsc_store::{SettingsError, StoreError};
 
 use cli::{Command, ConfigCommand, RepairCommand};
@@ -96,7 +95,7 @@ fn finish(result: anyhow::Result<ExitCode>) -> ExitCode {
         // A mismatched Redis server and invalid referenced files count as configuration errors.
         let is_configuration = error.is::<config::ConfigError>()
             || error.is::<server::tls::CertificateError>()
-            || error.is::<rsc_cli::args::UsageError>()
+            || error.is::<rsc_process::args::UsageError>()
             || error.is::<SettingsError>()
             || error.is::<rsc_client::StartError>()
             || matches!(error.downcast_ref::<StoreError>(), Some(StoreError::Misconfigured(_)));
@@ -109,6 +108,6 @@ struct FlushGuard;
 
 impl Drop for FlushGuard {
     fn drop(&mut self) {
-        rsc_cli::process::log_writer::flush();
+        rsc_process::log_writer::flush();
     }
 }

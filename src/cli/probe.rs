@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use rsc_cli::process::stdio;
+use rsc_process::stdio;
 
 use crate::config::ServerConfig;
 

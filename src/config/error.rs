@@ -76,7 +76,7 @@ impl ConfigError {
 
 /// Escapes control characters, so that the text stays on one line.
 pub(crate) fn one_line(text: impl fmt::Display) -> String {
-    rsc_cli::process::escape::escaped(&text.to_string())
+    rsc_process::escape::escaped(&text.to_string())
 }
 
 /// `["redis", "urls", "0"]` → `redis.urls[0]`.

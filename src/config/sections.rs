@@ -8,8 +8,8 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use rsc_cli::process::logging::LogFormat;
 use rsc_coordinator::LagSettings;
+use rsc_process::logging::LogFormat;
 use rsc_protocol::audit::AuditSink;
 use rsc_protocol::instance::StoreType;
 use rsc_protocol::keys::DEFAULT_KEY_PREFIX;

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use actix_web::web::Data;
 use rsc_coordinator::GroupHealth;
+use rsc_coordinator::diagnostics::MAX_LISTED_PROBLEMS;
 use rsc_protocol::ErrorCode;
 use rsc_protocol::admin::GroupResponse;
 use rsc_protocol::instance::{Health, HealthStatus, ReplicaShortfall, StoreHealth, UnhealthyGroup};
@@ -15,7 +16,6 @@ use rsc_store::StoreError;
 use super::error::ApiError;
 use super::state::AppState;
 use crate::auth::Streams;
-use crate::diagnostics::MAX_LISTED_PROBLEMS;
 use crate::telemetry::group_metrics::InstanceState;
 
 const READY_TIMEOUT: Duration = Duration::from_secs(2);

@@ -11,7 +11,7 @@ use actix_service::{Service, ServiceFactory, fn_factory, fn_service, map_config}
 use actix_web::dev::AppConfig;
 use actix_web::web::Data;
 use anyhow::Context;
-use rsc_cli::process::listener::{self, CLOSE_TIMEOUT};
+use rsc_process::listener::{self, CLOSE_TIMEOUT};
 use rustix::process::{Resource, getrlimit};
 use socket2::Socket;
 use tokio::net::TcpStream;

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use metrics::gauge;
 use moka::future::Cache;
+use rsc_coordinator::diagnostics::{problems, readable, shard_states};
 use rsc_coordinator::{Coordinator, GroupOverview, GroupSnapshot, MemoryUsage};
 use rsc_group_core::{Group, HoldCause, Member};
 use rsc_protocol::admin::{GroupState, MemberState};
@@ -19,7 +20,6 @@ use rsc_protocol::{GroupKey, Timestamp};
 
 use super::exposition::{Exposition, Labels};
 use crate::config::TelemetryConfig;
-use crate::diagnostics::{problems, readable, shard_states};
 
 const CACHE_TTL: Duration = Duration::from_secs(1);
 const SCRAPE_TIMEOUT: Duration = Duration::from_secs(3);

@@ -2,7 +2,7 @@
 
 use anyhow::Context;
 use opentelemetry_sdk::trace::SdkTracer;
-use rsc_cli::process::logging::log_layer;
+use rsc_process::logging::log_layer;
 use tracing::Level;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt;

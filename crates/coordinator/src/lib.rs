@@ -17,10 +17,13 @@
 //!
 //! | Module | Handle | Responsibility |
 //! | --- | --- | --- |
+//! | `diagnostics` | | The responses about a group's members, shards and problems |
 //! | `coordinator` | [Coordinator] | Startup, periodic jobs, heartbeats and shutdown |
 //! | `groups` | [GroupAdmin] | Creating, controlling and deleting groups |
 //! | `memory` | | Polling the memory of the Redis nodes |
-//! | `lag` | [Sampler] | Sampling lag, and detecting stalls |
+//! | `lag` | [Sampler] | Sampling lag |
+//! | `problems` | | Deriving problems from samples, metadata and memory use |
+//! | `sample` | | What consecutive readings of a group's shards show |
 //! | `data` | [DataOperations] | Retention, stream deletion, dead letters and shard repair |
 //! | `resize` | [Resizes] | Changing a stream's shard count |
 //! | `admin` | | Validating and running admin requests |
@@ -32,13 +35,16 @@
 mod admin;
 mod coordinator;
 mod data;
+pub mod diagnostics;
 mod groups;
 mod health;
 mod lag;
 mod memory;
 mod metrics;
+mod problems;
 mod query;
 mod resize;
+mod sample;
 mod stream;
 mod will;
 

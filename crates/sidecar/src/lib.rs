@@ -2,8 +2,8 @@
 //!
 //! `docs/reference/sidecar.openapi.json` describes the requests and responses.
 //!
-//! The sidecar shares its flags, logs and status server with `rsc consume` and `rsc produce`, which are
-//! in [`rsc_cli`]. Like that crate, it does not depend on the coordinator's code.
+//! The sidecar shares its flags, logs and status server with `rsc consume` and `rsc produce`, through
+//! [`rsc_process::client`]. It depends neither on those commands nor on the coordinator's code.
 //!
 //! Each module imports only from those before it: `secret`, `trace_context`, `forward`, `publish`,
 //! `child`.
@@ -20,14 +20,14 @@ use std::sync::Arc;
 
 use anyhow::Context;
 use clap::{ArgGroup, Args};
-use rsc_cli::args::UsageError;
-use rsc_cli::connection::{CONNECTION, ConnectionArguments};
-use rsc_cli::process::signals::Signals;
-use rsc_cli::stream::consumer_arguments::{CONSUMING, ConsumerArguments};
-use rsc_cli::stream::consumer_log::{ConsumerLog, LogArguments};
-use rsc_cli::stream::producer_arguments::ProducerArguments;
-use rsc_cli::stream::status::{MONITORING, StatusArguments};
 use rsc_client::consumer::DEFAULT_CONCURRENCY;
+use rsc_process::args::UsageError;
+use rsc_process::client::consumer_arguments::{CONSUMING, ConsumerArguments};
+use rsc_process::client::consumer_log::{ConsumerLog, LogArguments};
+use rsc_process::client::producer_arguments::ProducerArguments;
+use rsc_process::client::status::{MONITORING, StatusArguments};
+use rsc_process::connection::{CONNECTION, ConnectionArguments};
+use rsc_process::signals::Signals;
 
 use self::forward::Forwarder;
 use self::publish::Publisher;
@@ -120,7 +120,7 @@ impl SidecarArguments {
 /// # Errors
 /// Fails if the arguments are invalid or the command cannot continue.
 pub fn run(arguments: &SidecarArguments) -> anyhow::Result<ExitCode> {
-    rsc_cli::stream::block_on(arguments.log.log_format, &arguments.log.log_filter, serve(arguments))
+    rsc_process::client::block_on(arguments.log.log_format, &arguments.log.log_filter, serve(arguments))
 }
 
 async fn serve(arguments: &SidecarArguments) -> anyhow::Result<ExitCode> {

@@ -1,6 +1,6 @@
 //! The secret that an application and its sidecar share.
 
-use rsc_cli::args::UsageError;
+use rsc_process::args::UsageError;
 use subtle::ConstantTimeEq;
 
 /// There is no flag for the secret, because other users can read a process's arguments.

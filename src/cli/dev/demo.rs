@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
-use rsc_cli::process::signals::Signals;
+use rsc_process::signals::Signals;
 use rsc_protocol::admin::GroupResponse;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;

@@ -23,8 +23,8 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use clap::Args;
 use reqwest::StatusCode;
-use rsc_cli::process::panic;
-use rsc_cli::process::signals::Signals;
+use rsc_process::panic;
+use rsc_process::signals::Signals;
 
 use rsc_protocol::admin::CreateStreamRequest;
 use tokio::time::{Instant, sleep};

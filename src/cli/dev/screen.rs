@@ -6,7 +6,7 @@ use std::io::{ErrorKind, IsTerminal, Write};
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-use rsc_cli::process::escape::escaped;
+use rsc_process::escape::escaped;
 
 use super::board::{Board, Cell, EventKind, EventLine};
 use super::schedule::Member;

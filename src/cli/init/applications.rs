@@ -3,7 +3,7 @@
 use std::fs;
 
 use anyhow::Context;
-use rsc_cli::args::UsageError;
+use rsc_process::args::UsageError;
 use toml_edit::{DocumentMut, Item};
 
 use super::InitArguments;

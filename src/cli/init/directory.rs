@@ -6,7 +6,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
-use rsc_cli::args::UsageError;
+use rsc_process::args::UsageError;
 use tempfile::NamedTempFile;
 
 /// A change of one file.

@@ -6,7 +6,7 @@
 use std::fmt;
 use std::net::IpAddr;
 
-use rsc_cli::args::UsageError;
+use rsc_process::args::UsageError;
 use rsc_protocol::names::check_stream_prefix;
 use url::{Position, Url};
 

@@ -13,7 +13,7 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 use clap::Args;
-use rsc_cli::process::stdio;
+use rsc_process::stdio;
 use rsc_protocol::keys::DEFAULT_KEY_PREFIX;
 use rsc_redis::{Setting, SettingNameStyle, split_urls};
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Context;
-use rsc_cli::args::UsageError;
+use rsc_process::args::UsageError;
 use rsc_protocol::keys::Keys;
 use rsc_store::{NodeRole, RedisAdmin, RedisNode, StoreError};
 

@@ -4,7 +4,7 @@ use std::io::{BufRead, IsTerminal, Read, Write};
 use std::process::ExitCode;
 
 use anyhow::{Context, bail};
-use rsc_cli::process::stdio;
+use rsc_process::stdio;
 
 use crate::auth::passwords;
 

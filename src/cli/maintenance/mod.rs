@@ -13,9 +13,9 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 use clap::Args;
-use rsc_cli::args::UsageError;
-use rsc_cli::process::log_writer::print_line;
 use rsc_group_core::Settings;
+use rsc_process::args::UsageError;
+use rsc_process::log_writer::print_line;
 use rsc_protocol::GroupKey;
 use rsc_protocol::instance::StoreType;
 use rsc_protocol::keys::Keys;

@@ -5,8 +5,8 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
-use rsc_cli::args::Output;
-use rsc_cli::process::stdio;
+use rsc_process::args::Output;
+use rsc_process::stdio;
 use rsc_store::{GroupIndex, HealthCheck, StoreError};
 use serde::Serialize;
 use serde_json::json;

@@ -161,7 +161,7 @@ fn parses_typed_environment_values() {
     assert_eq!(config.server.listen.to_string(), "[::1]:9");
     assert!(!config.security.authenticate_member_api);
     assert_eq!(config.coordination.member_lease_ttl, Duration::from_secs(90));
-    assert_eq!(config.telemetry.log_format, rsc_cli::process::logging::LogFormat::Json);
+    assert_eq!(config.telemetry.log_format, rsc_process::logging::LogFormat::Json);
 }
 
 #[test]

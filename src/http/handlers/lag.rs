@@ -2,12 +2,12 @@
 
 use actix_web::web::Data;
 use actix_web::{HttpRequest, HttpResponse};
+use rsc_coordinator::diagnostics;
 use rsc_protocol::ErrorCode;
 use rsc_protocol::lag::RepairRequest;
 
 use super::monitoring::add_message_data_if_allowed;
 use crate::auth::Streams;
-use crate::diagnostics;
 use crate::http::error::ApiError;
 use crate::http::extract::body::JsonBody;
 use crate::http::extract::names::{GroupPath, StreamPath};

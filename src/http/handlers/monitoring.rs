@@ -2,13 +2,13 @@
 
 use actix_web::web::Data;
 use actix_web::{HttpRequest, HttpResponse};
+use rsc_coordinator::diagnostics;
 use rsc_coordinator::{CoordinatorSettings, GroupQuery};
 use rsc_protocol::GroupKey;
 use rsc_protocol::instance::Compatibility;
 use rsc_protocol::problems::Problem;
 
 use crate::auth::Streams;
-use crate::diagnostics;
 use crate::http::error::ApiError;
 use crate::http::extract::names::GroupPath;
 use crate::http::extract::query::Query;

@@ -43,7 +43,7 @@ pub(crate) async fn readyz(state: Data<AppState>) -> Result<HttpResponse, ApiErr
 pub(crate) async fn metrics(state: Data<AppState>) -> HttpResponse {
     let instance = state.group_metrics.update_instance(instance_state(&state));
     let (groups, ()) = tokio::join!(state.group_metrics.text(&state.coordinator), instance);
-    metrics::counter!("rsc_log_lines_lost_total").absolute(rsc_cli::process::log_writer::lost());
+    metrics::counter!("rsc_log_lines_lost_total").absolute(rsc_process::log_writer::lost());
     let mut text = state.metrics.render();
     if !text.ends_with('\n') {
         text.push('\n');

@@ -2,6 +2,7 @@
 
 use actix_web::web::Data;
 use actix_web::{HttpRequest, HttpResponse};
+use rsc_coordinator::diagnostics;
 use rsc_coordinator::{GroupQuery, RollbackOutcome, ScaleOutcome};
 use rsc_protocol::GroupKey;
 use rsc_protocol::ordering::GiveUpOrderRequest;
@@ -9,7 +10,6 @@ use rsc_protocol::problems::GroupProblems;
 use rsc_protocol::resize::{MigrationResponse, RollbackRequest, ScaleRequest};
 use serde_json::{Value, json};
 
-use crate::diagnostics;
 use crate::http::error::ApiError;
 use crate::http::extract::body::JsonBody;
 use crate::http::extract::names::{GroupPath, MigrationPath, StreamPath};

@@ -5,7 +5,7 @@ use actix_web::http::StatusCode;
 use actix_web::web::Data;
 use actix_web::{HttpMessage, HttpRequest, ResponseError};
 use ring::digest;
-use rsc_cli::process::time::local_time;
+use rsc_process::time::local_time;
 use rsc_protocol::ErrorCode;
 use rsc_protocol::audit::{AuditEntry, AuditOutcome};
 use serde::Serialize;

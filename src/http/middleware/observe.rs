@@ -12,7 +12,7 @@ use actix_web::middleware::Next;
 use actix_web::{Error, HttpMessage, HttpResponse, ResponseError};
 use futures_util::FutureExt;
 use metrics::{Counter, Gauge, Histogram};
-use rsc_cli::process::panic;
+use rsc_process::panic;
 use rsc_protocol::{ErrorBody, ErrorCode};
 use tracing::{Instrument, Level, Span};
 

@@ -58,7 +58,7 @@ async fn is_not_ready_with_a_wrong_address() {
 
 #[tokio::test]
 async fn answers_despite_silent_connections() {
-    rsc_cli::process::open_files::raise_limit();
+    rsc_process::open_files::raise_limit();
     let fixture = Fixture::new(1).await;
     let command = fixture.command("sidecar", &["--listen=127.0.0.1:0", "--status-listen=127.0.0.1:0"]);
     let _sidecar = fixture.spawn_observed(command);

@@ -49,8 +49,9 @@ fn check(folder: &str, prefix: &str, layers: &[String]) {
 fn modules_import_only_from_lower_layers() {
     check("src", "crate::", &listed_in("src/main.rs"));
     check("src/cli", "crate::cli::", &listed_in("src/cli/mod.rs"));
-    check("crates/cli/src", "crate::", &listed_in("crates/cli/src/lib.rs"));
-    check("crates/sidecar/src", "crate::", &listed_in("crates/sidecar/src/lib.rs"));
+    for folder in ["crates/process/src", "crates/cli/src", "crates/sidecar/src"] {
+        check(folder, "crate::", &listed_in(&format!("{folder}/lib.rs")));
+    }
     check("src/http", "crate::http::", &listed_in("src/http/mod.rs"));
     for folder in ["actors/src", "crates/coordinator/src", "crates/consumer-core/src"] {
         check(folder, "crate::", &table_in(&format!("{folder}/lib.rs")));
@@ -61,13 +62,37 @@ fn modules_import_only_from_lower_layers() {
     }
 }
 
+/// Checks that the crate in `crates/{folder}` depends on none of the crates in `names`.
+fn check_independent(folder: &str, names: &[&str]) {
+    let manifest: toml::Table = read(format!("crates/{folder}/Cargo.toml")).parse().unwrap();
+    let dependencies = manifest["dependencies"].as_table().unwrap();
+    for name in names {
+        assert!(!dependencies.contains_key(*name), "{folder} depends on {name}");
+    }
+}
+
 #[test]
 fn cores_depend_on_no_crate_that_does_io() {
     for core in ["consumer-core", "group-core"] {
-        let manifest: toml::Table = read(format!("crates/{core}/Cargo.toml")).parse().unwrap();
-        let dependencies = manifest["dependencies"].as_table().unwrap();
-        for name in ["tokio", "redis", "rsc-redis", "parking_lot"] {
-            assert!(!dependencies.contains_key(name), "{core} depends on {name}");
+        check_independent(core, &["tokio", "redis", "rsc-redis", "parking_lot"]);
+    }
+}
+
+#[test]
+fn commands_depend_neither_on_each_other_nor_on_the_server() {
+    for folder in ["process", "cli", "sidecar"] {
+        check_independent(folder, &["rsc-cli", "rsc-sidecar", "rsc-coordinator", "rsc-actors", "rsc-store"]);
+    }
+}
+
+#[test]
+fn only_one_module_derives_problems() {
+    for file in files(&[".rs"]) {
+        let path = file.strip_prefix(root()).unwrap().to_str().unwrap();
+        if !path.starts_with("crates/coordinator/src/problems/") && !path.contains("tests") {
+            let text = read(&file);
+            let production = text.split("#[cfg(test)]\nmod tests").next().unwrap();
+            assert!(!production.contains(" Problem::new("), "{path} derives a problem");
         }
     }
 }

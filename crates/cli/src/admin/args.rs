@@ -3,10 +3,10 @@
 use std::io::{self, IsTerminal};
 
 use clap::Args;
+use rsc_process::args::Output;
+use rsc_process::connection::CoordinatorArguments;
 
 use super::error::{CommandError, CommandResult};
-use crate::args::Output;
-use crate::connection::CoordinatorArguments;
 
 /// Coordinator addresses and credentials.
 #[derive(Args, Clone, Debug)]

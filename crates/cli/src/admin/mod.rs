@@ -11,6 +11,7 @@ mod times;
 use std::process::ExitCode;
 
 use clap::Subcommand;
+use rsc_process::stdio;
 
 use api::client::Client;
 use args::CommonArguments;
@@ -21,8 +22,6 @@ use commands::{
 use error::{CommandError, CommandResult, EXIT_CODES, Exit};
 use output::format::escaped;
 use output::screen::Screen;
-
-use crate::process::stdio;
 
 pub use commands::lag::RepairShardsArguments;
 

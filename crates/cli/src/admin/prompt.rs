@@ -2,13 +2,13 @@
 
 use std::io::{self, BufRead, IsTerminal, Read, Write};
 
+use rsc_process::connection::{PASSWORD_ENV, password_from_env};
 use rsc_protocol::auth::LoginRequest;
 use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcsetattr};
 
 use super::error::{CommandError, CommandResult};
 use crate::admin::output::format::escaped;
 use crate::admin::output::shell::bash_quote;
-use crate::connection::{PASSWORD_ENV, password_from_env};
 
 const MAX_INPUT_BYTES: u64 = 8_192;
 

@@ -1,9 +1,8 @@
 //! Parses the options that take a length of time or a point in time.
 
+use rsc_process::time::local_time;
 use rsc_protocol::Timestamp;
 use rsc_protocol::controls::Position;
-
-use crate::process::time::local_time;
 
 /// Parses a duration such as `5m` into milliseconds.
 pub(crate) fn parse_millis(text: &str) -> Result<u64, humantime::DurationError> {

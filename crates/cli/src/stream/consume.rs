@@ -8,16 +8,15 @@ use std::time::Duration;
 use anyhow::Context;
 use clap::Args;
 use rsc_client::consumer::{BoxError, ConsumerBuilder, DEFAULT_CONCURRENCY, Declined, Message};
+use rsc_process::args::UsageError;
+use rsc_process::client::consumer_arguments::{CONSUMING, ConsumerArguments};
+use rsc_process::client::consumer_log::{ConsumerLog, LogArguments};
+use rsc_process::client::start_error;
+use rsc_process::client::status::{MONITORING, StatusArguments};
+use rsc_process::connection::{CONNECTION, ConnectionArguments};
+use rsc_process::signals::Signals;
 use rsc_protocol::shell_quote;
 use tokio::sync::Notify;
-
-use super::consumer_arguments::{CONSUMING, ConsumerArguments};
-use super::consumer_log::{ConsumerLog, LogArguments};
-use super::start_error;
-use super::status::{MONITORING, StatusArguments};
-use crate::args::UsageError;
-use crate::connection::{CONNECTION, ConnectionArguments};
-use crate::process::signals::Signals;
 
 const LOAD_TESTING: &str = "Load testing";
 
@@ -76,7 +75,7 @@ pub struct ConsumeArguments {
 /// Fails if the arguments are invalid or the command cannot continue.
 pub fn run(arguments: &ConsumeArguments) -> anyhow::Result<ExitCode> {
     check_destination(arguments)?;
-    super::block_on(arguments.log.log_format, &arguments.log.log_filter, consume(arguments))
+    rsc_process::client::block_on(arguments.log.log_format, &arguments.log.log_filter, consume(arguments))
 }
 
 /// Fails unless the user has said where the messages go, because acknowledging them cannot be undone.

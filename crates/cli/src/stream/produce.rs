@@ -10,21 +10,21 @@ use clap::Args;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesOrdered;
 use rsc_client::producer::{Message, Producer, ProducerBuilder, PublishError, Published};
+use rsc_process::args::UsageError;
+use rsc_process::client::delivery_log::{DeliveryLog, Key, now_us};
+use rsc_process::client::producer_arguments::ProducerArguments;
+use rsc_process::client::start_error;
+use rsc_process::client::status::StatusArguments;
+use rsc_process::connection::ConnectionArguments;
+use rsc_process::log_writer::print_line;
+use rsc_process::logging::{LogFormat, report_lost_lines};
+use rsc_process::signals::Signals;
 use rsc_protocol::{envelope, pluralize};
 use serde::Serialize;
 use tokio::time::Instant;
 
-use super::delivery_log::{DeliveryLog, Key, now_us};
 use super::message_source::{Input, MessageSource, Next};
-use super::producer_arguments::ProducerArguments;
-use super::start_error;
-use super::status::StatusArguments;
 use super::window::{Load, Window};
-use crate::args::UsageError;
-use crate::connection::ConnectionArguments;
-use crate::process::log_writer::print_line;
-use crate::process::logging::{LogFormat, report_lost_lines};
-use crate::process::signals::Signals;
 
 /// Publish messages to a stream.
 ///
@@ -83,7 +83,7 @@ pub struct ProduceArguments {
     #[arg(long, value_name = "FILE")]
     log: Option<PathBuf>,
     /// Filter for logs on standard error, such as info or rsc_client=debug
-    #[arg(long, value_name = "FILTER", default_value = "warn", value_parser = crate::process::logging::parse_filter)]
+    #[arg(long, value_name = "FILTER", default_value = "warn", value_parser = rsc_process::logging::parse_filter)]
     log_filter: String,
 }
 
@@ -132,7 +132,7 @@ struct Counts {
 /// # Errors
 /// Fails if the arguments are invalid or the command cannot continue.
 pub fn run(arguments: &ProduceArguments) -> anyhow::Result<ExitCode> {
-    super::block_on(LogFormat::Text, &arguments.log_filter, produce(arguments))
+    rsc_process::client::block_on(LogFormat::Text, &arguments.log_filter, produce(arguments))
 }
 
 async fn produce(arguments: &ProduceArguments) -> anyhow::Result<ExitCode> {

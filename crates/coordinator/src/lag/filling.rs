@@ -10,21 +10,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rsc_actors::runtime::Job;
-use rsc_group_core::ShardSet;
+use rsc_protocol::GroupKey;
 use rsc_protocol::keys::{dead_letter_key, shard_key};
 use rsc_protocol::lag::Backlog;
 use rsc_protocol::memory::{LargeStream, MemoryCondition, MemoryProblem};
 use rsc_protocol::monitoring::FieldText;
-use rsc_protocol::problems::{Action, Problem, ProblemKind, Severity};
-use rsc_protocol::{GroupKey, format_bytes};
+use rsc_protocol::problems::Problem;
 use rsc_store::{MemoryUsage, MessageStore, NodeMemory};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::memory_holders::{self, Contents, GroupBacklog, RetentionKind, Usage};
-use super::sampler::{Sample, Sampler};
+use super::sampler::Sampler;
 use crate::data::DataOperations;
-use crate::health::eviction::describe_eviction;
+use crate::problems::memory::{eviction_problem, percent_used, problem_of_group, shortage_problem};
+use crate::sample::Sample;
 
 /// Default retention works from 80%, so a node that reaches this has messages that it cannot remove.
 const FILLING_PERCENT: u128 = 90;
@@ -278,10 +278,6 @@ impl Sampler {
     }
 }
 
-fn percent_used(used_bytes: u64, max_bytes: u64) -> u128 {
-    u128::from(used_bytes) * 100 / u128::from(max_bytes.max(1))
-}
-
 /// Returns the share of its `maxmemory` that a node uses, if it has one and says so.
 fn percent_of_limit(memory: &NodeMemory) -> Option<u128> {
     let MemoryUsage::Limited { used_bytes, max_bytes } = memory.usage else { return None };
@@ -298,58 +294,9 @@ fn shortage(memory: &NodeMemory, has_rejected: bool) -> Option<MemoryCondition> 
     }
 }
 
-/// Describes a node that is full or filling up, and has `other_bytes` outside the streams.
-///
-/// `outgrowing_bytes` is the memory that it would need if consumers parked their backlogs.
-fn shortage_problem(
-    node: &str,
-    memory: &NodeMemory,
-    condition: MemoryCondition,
-    other_bytes: Option<u64>,
-    outgrowing_bytes: Option<u64>,
-) -> Problem {
-    let (severity, title, effect) = match (condition, &memory.evicting_policy) {
-        (MemoryCondition::Full, _) => {
-            (Severity::Error, "Publishing fails: Redis is full", "rejects new messages")
-        }
-        (_, Some(_)) => (Severity::Warning, "Redis is filling up", "evicts keys when it is full"),
-        (_, None) => (Severity::Warning, "Redis is filling up", "will reject new messages when it is full"),
-    };
-    let usage = match memory.usage {
-        MemoryUsage::Limited { used_bytes, max_bytes } => format!(
-            "uses {}% of maxmemory ({} of {})",
-            percent_used(used_bytes, max_bytes),
-            format_bytes(used_bytes),
-            format_bytes(max_bytes)
-        ),
-        MemoryUsage::Unlimited { .. } | MemoryUsage::Hidden => "has reached maxmemory".to_owned(),
-    };
-    let step = match other_bytes {
-        Some(bytes) => {
-            format!("Find the {} outside the streams with redis-cli --memkeys", format_bytes(bytes))
-        }
-        None => "Shrink the largest streams, or raise maxmemory".to_owned(),
-    };
-    let detail = match outgrowing_bytes.filter(|_| condition == MemoryCondition::Filling) {
-        Some(bytes) => {
-            let needed = format_bytes(bytes);
-            format!("Redis node {node} {usage}, and needs up to {needed} if consumers park their backlogs.")
-        }
-        None => format!("Redis node {node} {usage}, and {effect}."),
-    };
-    Problem::new(ProblemKind::RedisMemory, severity, ShardSet::new(), title, detail)
-        .with_next_step(step, Action::ShowHealth)
-}
-
 /// Reports a node's eviction policy. It affects every stream, because metadata can be on any node.
 fn eviction_finding(node: &str, memory: &NodeMemory) -> Option<Finding> {
-    let detail = format!("{}.", describe_eviction(node, memory)?);
-    let title = "Redis may evict messages";
-    let problem = Problem::new(ProblemKind::RedisMemory, Severity::Warning, ShardSet::new(), title, detail)
-        .with_next_step(
-            "Set maxmemory-policy to noeviction, and use another Redis for caches",
-            Action::ShowHealth,
-        );
+    let problem = eviction_problem(node, memory)?;
     let condition = MemoryCondition::MayEvict;
     let report = MemoryProblem { node: node.to_owned(), condition, problem, largest_streams: Vec::new() };
     Some(Finding { report, streams: None })
@@ -358,19 +305,6 @@ fn eviction_finding(node: &str, memory: &NodeMemory) -> Option<Finding> {
 /// Returns the largest entry of a group's stream in a node's list.
 fn entry_of<'n>(node: &'n MemoryProblem, group: &GroupKey) -> Option<&'n LargeStream> {
     node.largest_streams.iter().find(|stream| stream.stream_prefix == group.stream_prefix())
-}
-
-/// Returns a node's problem, with the step for `group` if that is the one to free most memory.
-fn problem_of_group(node: &MemoryProblem, group: &GroupKey) -> Problem {
-    let is_own = |stream: &&LargeStream| {
-        stream.stream_prefix == group.stream_prefix()
-            && stream.consumer_group.as_deref().is_none_or(|name| name == group.consumer_group())
-    };
-    let mut problem = node.problem.clone();
-    if let Some(largest) = node.largest_streams.first().filter(is_own) {
-        problem.next_step = Some(largest.next_step.clone());
-    }
-    problem
 }
 
 /// Returns the memory that `usages` do not account for, if that is known to be most of it.

@@ -10,7 +10,7 @@ use rsc_actors::runtime::time::millis;
 use rsc_protocol::lag::{LagHistory, LagPoint, Rate};
 use tokio::time::Instant;
 
-use super::sampler::Sample;
+use crate::sample::Sample;
 
 const WINDOW: Duration = Duration::from_secs(15 * 60);
 const STEP_SECONDS: u32 = 10;

@@ -16,10 +16,11 @@ use rsc_store::{CounterOptions, ShardCounters};
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::Instant;
 
-use super::rates::Interval;
-use super::sampler::{Sample, Sampler, Streams};
-use super::shard::ShardState;
+use super::sampler::{Sampler, Streams};
 use crate::LagSettings;
+use crate::sample::Sample;
+use crate::sample::rates::Interval;
+use crate::sample::shard::ShardState;
 use crate::stream::samples::{IdleShards, MAX_CONCURRENT_READS, unix_millis};
 
 /// An idle stream is checked once in this many rounds at least.
@@ -304,8 +305,9 @@ mod tests {
     use rsc_store::{GroupSample, ShardSample, StreamSample};
 
     use super::*;
-    use crate::lag::ordering::Wait;
-    use crate::lag::sampler::{Readings, SampledGroup};
+    use crate::problems;
+    use crate::sample::ordering::Wait;
+    use crate::sample::{Readings, SampledGroup};
 
     #[test]
     fn checks_every_stream_before_its_sample_is_stale_and_not_much_more_often() {
@@ -364,7 +366,7 @@ mod tests {
         let group = Arc::new(SampledGroup::owned_by("m", 1));
         let settings = LagSettings::default();
         let mut sample = Sample::next(previous, &key, group, readings, &settings);
-        sample.find_problems(previous, &key, &std::collections::BTreeMap::new(), &settings);
+        problems::add_to_sample(&mut sample, previous, &key, &std::collections::BTreeMap::new(), &settings);
         sample
     }
 

@@ -4,15 +4,16 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use rsc_actors::runtime::time::millis;
-use rsc_group_core::ShardSet;
-use rsc_protocol::lag::{GroupLag, LagHistory, LagList, Rate, ShardLag};
-use rsc_protocol::problems::{Action, Problem, ProblemKind, Severity, sentence};
+use rsc_protocol::GroupKey;
+use rsc_protocol::lag::{GroupLag, LagHistory, LagList, ShardLag};
+use rsc_protocol::problems::{ProblemKind, Severity};
 use rsc_protocol::streams::StreamSummary;
-use rsc_protocol::{GroupKey, format_duration, pluralize};
 use tokio::time::Instant;
 
 use super::history::History;
-use super::sampler::{Entry, Sample, Sampler};
+use super::sampler::{Entry, Sampler};
+use crate::problems;
+use crate::sample::Sample;
 
 /// A shard with fewer unacknowledged messages is never hot.
 const MIN_HOT_BACKLOG: u64 = 100;
@@ -55,13 +56,14 @@ impl Sampler {
         let entry = self.groups.get(key);
         let sample = entry.as_ref().and_then(|entry| entry.sample.as_deref());
         let stale = entry.as_deref().filter(|entry| self.is_stale(entry));
-        let mut problems = Vec::from_iter(stale.map(stale_problem));
+        let mut problems =
+            Vec::from_iter(stale.map(|entry| problems::stale_sample(entry.age(), entry.error.as_deref())));
         if let Some(sample) = sample {
             problems.extend(sample.problems.iter().cloned());
             if stale.is_none() {
                 problems.extend(sample.notices.iter().cloned());
             }
-            problems.extend(dead_letters(sample));
+            problems.extend(problems::dead_letters(sample));
         }
         problems.extend(self.memory_problems_of(key));
         problems.sort_by_key(|problem| (problem.severity, problem.kind));
@@ -157,29 +159,6 @@ impl Sampler {
     fn is_stale(&self, entry: &Entry) -> bool {
         entry.age() > self.stale_after()
     }
-}
-
-fn dead_letters(sample: &Sample) -> Option<Problem> {
-    let count = sample.dead_letters.filter(|count| *count > 0)?;
-    let title = pluralize(count, "dead letter");
-    let mut detail = format!("the group has {title}");
-    if let Some(Rate(rate)) = sample.rates.dead_letter().filter(|Rate(rate)| *rate >= 0.1) {
-        detail += &format!(", and {rate:.1} more per second");
-    }
-    let problem =
-        Problem::new(ProblemKind::DeadLetters, Severity::Warning, ShardSet::new(), title, sentence(&detail));
-    Some(problem.with_next_step("Redrive or purge them", Action::ShowDeadLetters))
-}
-
-fn stale_problem(entry: &Entry) -> Problem {
-    let age = format_duration(entry.age());
-    let (cause, step) = match &entry.error {
-        Some(error) => (format!(": {error}"), "Check Redis and the coordinator's permissions"),
-        None => (String::new(), "Check that Redis responds quickly, or raise lag.max-reads-per-second"),
-    };
-    let detail = sentence(&format!("lag has not been sampled for {age}{cause}"));
-    Problem::new(ProblemKind::SampleStale, Severity::Error, ShardSet::new(), "The sample is stale", detail)
-        .with_next_step(step, Action::RunDoctor)
 }
 
 fn shard_rows(sample: &Sample) -> Vec<ShardLag> {

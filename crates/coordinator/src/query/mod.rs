@@ -3,6 +3,7 @@
 //! They write nothing, except that reading the record of a retained key removes it if it has expired.
 
 pub(crate) mod condition;
+pub(crate) mod deadlines;
 pub(crate) mod group;
 pub(crate) mod health;
 pub(crate) mod key_status;
@@ -13,6 +14,7 @@ mod ordering;
 mod pending;
 pub(crate) mod routing;
 pub(crate) mod search;
+pub(crate) mod shard_state;
 pub(crate) mod streams;
 pub(crate) mod views;
 

@@ -6,8 +6,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use rsc_cli::process::log_writer;
 use rsc_client::consumer::{BoxError, CallControl, Consumer, ConsumerBuilder, Interrupted, Message};
+use rsc_process::log_writer;
 use serde_json::{Value, json};
 use tokio::sync::oneshot::error::RecvError;
 use tokio::sync::{mpsc, watch};

@@ -3,11 +3,11 @@
 use std::num::NonZeroUsize;
 use std::time::Duration;
 
-use rsc_cli::args::UsageError;
-use rsc_cli::stream::start_error;
 use rsc_client::consumer::{BoxError, Declined, MemberRejected, Message, Permanent};
 use rsc_client::producer::PublishError;
 use rsc_client::{ErrorCode, RequestError, StartError};
+use rsc_process::args::UsageError;
+use rsc_process::client::start_error;
 use rsc_protocol::monitoring::FieldText;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;

@@ -27,10 +27,10 @@ use futures_util::FutureExt;
 use listenfd::ListenFd;
 use metrics_exporter_prometheus::PrometheusHandle;
 use parking_lot::Mutex;
-use rsc_cli::process::logging::{LogFormat, keep_only_warnings};
-use rsc_cli::stream::status::install_recorder;
 use rsc_client::group::Group;
 use rsc_client::producer::{Producer, PublishError};
+use rsc_process::client::status::install_recorder;
+use rsc_process::logging::{LogFormat, keep_only_warnings};
 use rustix::io::Errno;
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -92,7 +92,7 @@ pub fn is_requested() -> bool {
 pub fn run() -> anyhow::Result<ExitCode> {
     // This changes the environment, so it must precede the first thread.
     let socket = take_socket().context("descriptor 3 is not a Unix socket")?;
-    rsc_cli::stream::block_on(LogFormat::Json, LOG_FILTER, serve(socket))
+    rsc_process::client::block_on(LogFormat::Json, LOG_FILTER, serve(socket))
 }
 
 async fn serve(socket: StdUnixStream) -> anyhow::Result<ExitCode> {

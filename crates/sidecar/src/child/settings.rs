@@ -4,13 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Parser;
-use rsc_cli::connection::ConnectionArguments;
-use rsc_cli::stream::consumer_arguments::ConsumerArguments;
-use rsc_cli::stream::producer_arguments::ProducerArguments;
 use rsc_client::Credentials;
 use rsc_client::consumer::ConsumerBuilder;
 use rsc_client::group::GroupBuilder;
 use rsc_client::producer::ProducerBuilder;
+use rsc_process::client::consumer_arguments::ConsumerArguments;
+use rsc_process::client::producer_arguments::ProducerArguments;
+use rsc_process::connection::ConnectionArguments;
 use serde::Deserialize;
 
 use super::frames::Failure;

@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use reqwest::header::CONTENT_TYPE;
-use rsc_cli::stream::counter::Counter;
 use rsc_client::consumer::{BoxError, Consumer, Declined, Interrupted, Permanent};
+use rsc_process::client::counter::Counter;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};

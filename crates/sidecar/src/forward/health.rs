@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use reqwest::StatusCode;
-use rsc_cli::stream::counter::{Counter, Guard};
+use rsc_process::client::counter::{Counter, Guard};
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep};
 use url::Url;

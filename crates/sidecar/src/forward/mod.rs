@@ -16,12 +16,12 @@ use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
-use rsc_cli::args::UsageError;
-use rsc_cli::stream::consumer_log::ConsumerLog;
-use rsc_cli::stream::start_error;
 use rsc_client::consumer::{
     BoxError, CallControl, Consumer, ConsumerBuilder, MemberRejected, Message, StopReport,
 };
+use rsc_process::args::UsageError;
+use rsc_process::client::consumer_log::ConsumerLog;
+use rsc_process::client::start_error;
 use rsc_protocol::Status;
 use rsc_protocol::names::check_stream_prefix;
 use tokio::sync::SetOnce;

@@ -11,11 +11,11 @@ use std::time::Duration;
 
 use actix_server::ServerHandle;
 use actix_web::web::{self, Data, ServiceConfig};
-use rsc_cli::args::UsageError;
-use rsc_cli::process::log_writer::print_line;
-use rsc_cli::stream::http_server::{self, Connections};
-use rsc_cli::stream::status::Readiness;
 use rsc_client::producer::ProducerBuilder;
+use rsc_process::args::UsageError;
+use rsc_process::client::http_server::{self, Connections};
+use rsc_process::client::status::Readiness;
+use rsc_process::log_writer::print_line;
 use tokio::sync::Mutex;
 use tokio::task::JoinHandle;
 

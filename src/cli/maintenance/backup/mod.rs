@@ -9,7 +9,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context, bail};
 use clap::Args;
-use rsc_cli::process::stdio;
+use rsc_process::stdio;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::{GroupKey, pluralize};
 use rsc_store::{GroupHistory, GroupIndex, HealthCheck, StoreError, StreamMetadata};

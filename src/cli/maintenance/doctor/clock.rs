@@ -6,7 +6,7 @@
 use std::time::Instant;
 
 use redis::Value;
-use rsc_cli::process::time::local_time;
+use rsc_process::time::local_time;
 use rsc_store::StoreError;
 
 use super::format::addresses;

@@ -23,8 +23,8 @@ mod timeouts;
 use std::process::ExitCode;
 
 use clap::Args;
-use rsc_cli::args::Output;
-use rsc_cli::process::stdio;
+use rsc_process::args::Output;
+use rsc_process::stdio;
 use rsc_redis::Hint;
 use rsc_store::{HealthCheck, NodeRole, RedisNode, StoreError};
 

@@ -12,9 +12,9 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 use clap::Args;
-use rsc_cli::args::{Output, UsageError};
-use rsc_cli::process::stdio;
 use rsc_group_core::Tombstone;
+use rsc_process::args::{Output, UsageError};
+use rsc_process::stdio;
 use rsc_protocol::GroupKey;
 use rsc_protocol::heartbeat::MAX_COUNTER;
 use rsc_protocol::streams::Retention;

@@ -7,6 +7,7 @@ use percent_encoding::percent_decode_str;
 use reqwest::header::{ACCEPT, CONTENT_TYPE, DATE};
 use reqwest::{Method, RequestBuilder, Response, StatusCode};
 use rsc_client::http::{Decoded, NoSuccess, Probe, TransportError, client_builder, decode, parse_base_url};
+use rsc_process::connection::CoordinatorArguments;
 use rsc_protocol::auth::{LoginRequest, LoginResponse, SessionResponse};
 use rsc_protocol::instance::{GroupList, Health};
 use rsc_protocol::{ErrorCode, Timestamp};
@@ -19,7 +20,6 @@ use crate::admin::args::ServerArguments;
 use crate::admin::error::{CommandError, CommandResult, Exit};
 use crate::admin::output::shell::bash_quote;
 use crate::admin::prompt::read_password;
-use crate::connection::CoordinatorArguments;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const PAGE_SIZE: usize = 1_000;

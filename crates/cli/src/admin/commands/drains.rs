@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use rsc_protocol::resize::{BlockReason, DrainRow, DrainWait};
+use rsc_protocol::time::ago;
 use rsc_protocol::{ShardSet, Timestamp};
 
 use crate::admin::output::format::at_least;
-use crate::process::time::ago;
 
 /// Redis stream keys by shard index.
 #[derive(Default)]

@@ -8,6 +8,7 @@ use std::io::{self, IsTerminal};
 use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressFinish, ProgressStyle};
+use rsc_process::log_writer::print_line;
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::monitoring::{EntryId, FieldText};
 use rsc_protocol::pending::KeyState;
@@ -20,7 +21,6 @@ use crate::admin::api::client::{Client, monitoring_path};
 use crate::admin::error::CommandResult;
 use crate::admin::output::format::{escaped, wire_name};
 use crate::admin::output::screen::Screen;
-use crate::process::log_writer::print_line;
 
 /// The time between two progress lines, if standard error is not a terminal.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);

@@ -1,6 +1,8 @@
 //! `rsc login`.
 
 use clap::Args;
+use rsc_process::args::Output;
+use rsc_process::connection::CoordinatorArguments;
 
 use crate::admin::api::client::{Client, parse_urls};
 use crate::admin::api::session::{self, Session, address};
@@ -8,8 +10,6 @@ use crate::admin::error::{CommandError, CommandResult};
 use crate::admin::output::format::escaped;
 use crate::admin::output::screen::Screen;
 use crate::admin::prompt::read_credentials;
-use crate::args::Output;
-use crate::connection::CoordinatorArguments;
 
 /// Log in and store a token for other commands, or log out.
 ///

@@ -5,8 +5,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use clap::Args;
+use rsc_process::time::local_time;
 use rsc_protocol::Timestamp;
 use rsc_protocol::resize::{DrainRow, DrainWait, MigrationResponse, MigrationState, MigrationsResponse};
+use rsc_protocol::time::due;
 use serde_json::{Value, json};
 
 use super::drains::{DrainSummary, ShardKeys, describe_reader};
@@ -19,7 +21,6 @@ use crate::admin::output::format::{
 };
 use crate::admin::output::screen::Screen;
 use crate::admin::output::table::TableBuilder;
-use crate::process::time::{due, local_time};
 
 /// Arguments of `rsc migrations`.
 #[derive(Args, Clone, Debug)]

@@ -1,6 +1,7 @@
 //! Sends a change, or asks the coordinator for its dry run.
 
 use reqwest::Method;
+use rsc_process::log_writer::print_line;
 use rsc_protocol::ErrorBody;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
@@ -11,7 +12,6 @@ use crate::admin::error::{CommandError, CommandResult, Exit, api_error};
 use crate::admin::output::format::escaped;
 use crate::admin::output::screen::Screen;
 use crate::admin::prompt::confirm;
-use crate::process::log_writer::print_line;
 
 pub(super) const WOULD_BE_REJECTED: &str = "the request would be rejected";
 

@@ -7,15 +7,16 @@ use std::io::{self, IsTerminal};
 use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use rsc_process::log_writer::print_line;
+use rsc_process::time::local_time;
 use rsc_protocol::problems::{GroupProblems, Problem, ProblemKind};
 use rsc_protocol::resize::MigrationResponse;
+use rsc_protocol::time::due;
 use rsc_protocol::{Timestamp, pluralize};
 
 use super::held_keys::ResizeStatus;
 use super::migrations::awaits_release;
 use crate::admin::output::format::{at_least, escaped, wrapped};
-use crate::process::log_writer::print_line;
-use crate::process::time::{due, local_time};
 
 /// A resize is stuck if nothing has changed for this long. A handoff takes a few heartbeats.
 const STUCK_AFTER: Duration = Duration::from_secs(10);

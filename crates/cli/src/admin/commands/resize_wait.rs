@@ -4,6 +4,8 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use rsc_process::log_writer::print_line;
+use rsc_process::time::local_time;
 use rsc_protocol::ordering::OrderStatus;
 use rsc_protocol::problems::GroupProblems;
 use rsc_protocol::resize::{MigrationResponse, NOOP, ScaleResponse};
@@ -20,8 +22,6 @@ use crate::admin::error::{CommandError, CommandResult, Exit, api_error};
 use crate::admin::output::format::escaped;
 use crate::admin::output::screen::Screen;
 use crate::admin::output::shell::shell_command;
-use crate::process::log_writer::print_line;
-use crate::process::time::local_time;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// `--wait` fails after all coordinators have been unreachable for this long.

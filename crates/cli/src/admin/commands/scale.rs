@@ -2,6 +2,7 @@
 
 use clap::{Args, ValueEnum};
 use reqwest::Method;
+use rsc_process::log_writer::print_line;
 use rsc_protocol::resize::{NOOP, Retire, ScalePlan, ScaleRequest, ScaleResponse};
 use rsc_protocol::{ShardRef, ShardSet, Timestamp, pluralize};
 use serde_json::Value;
@@ -17,7 +18,6 @@ use crate::admin::output::screen::Screen;
 use crate::admin::output::table::TableBuilder;
 use crate::admin::prompt::confirm;
 use crate::admin::times::parse_future_time;
-use crate::process::log_writer::print_line;
 
 /// Resize a stream.
 ///

@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use clap::Args;
+use rsc_process::log_writer;
 use rsc_protocol::controls::Position;
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::monitoring::{EntryId, FieldText, Message, MessagesResponse, OffsetsResponse, SortOrder};
@@ -27,7 +28,6 @@ use crate::admin::error::{CommandResult, Exit};
 use crate::admin::output::format::{escaped, wire_name};
 use crate::admin::output::screen::Screen;
 use crate::admin::times::parse_position;
-use crate::process::log_writer;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub(super) const PAGE_SIZE: usize = 500;

@@ -5,7 +5,7 @@ use rsc_protocol::resize::{MigrationResponse, MigrationState};
 use serde_json::Value;
 use unicode_width::UnicodeWidthStr;
 
-pub(crate) use crate::process::escape::escaped;
+pub(crate) use rsc_process::escape::escaped;
 
 /// Placeholder for an unknown value, which must never be shown as 0.
 pub(crate) const UNKNOWN: &str = "unknown";

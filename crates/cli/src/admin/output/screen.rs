@@ -3,11 +3,11 @@
 use std::io::{self, IsTerminal, Write};
 
 use comfy_table::Table;
+use rsc_process::args::Output;
+use rsc_process::escape::{escaped_lines, json_escaped};
 
 use super::format::wrapped;
 use crate::admin::error::{CommandError, CommandResult, Exit};
-use crate::args::Output;
-use crate::process::escape::{escaped_lines, json_escaped};
 
 /// Standard output.
 #[derive(Clone, Copy, Debug)]

@@ -178,7 +178,7 @@ fn cell(field: &Field) -> Cell {
 mod tests {
     use super::super::format::plain;
     use super::*;
-    use crate::args::Output;
+    use rsc_process::args::Output;
 
     const ID: &str = "1767225600000-0";
     const KEY: &str = "Ada King Lovelace";

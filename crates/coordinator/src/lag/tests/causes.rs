@@ -55,7 +55,7 @@ fn run<const N: usize>(
 fn follow(previous: Option<&Sample>, group: SampledGroup, report: Option<ShardReport>) -> Sample {
     let mut next = next_sample(previous, &Arc::new(group), Wait::default(), [only_failing_key()]);
     let reports = report.map(|report| (0, report)).into_iter().collect();
-    next.find_problems(previous, &group_key(), &reports, &LagSettings::default());
+    problems::add_to_sample(&mut next, previous, &group_key(), &reports, &LagSettings::default());
     next
 }
 
@@ -217,7 +217,7 @@ fn outage_and_blocked_messages_outlast_a_handoff() {
 fn first_sample_of_a_group_without_consumers_has_its_error() {
     let group = Arc::new(SampledGroup::owned_by("m", 1).without_members());
     let mut first = sample_at(None, &group, Wait::default(), [at(5, &[])], Timestamp::from_millis(50_000));
-    first.find_problems(None, &group_key(), &BTreeMap::new(), &LagSettings::default());
+    problems::add_to_sample(&mut first, None, &group_key(), &BTreeMap::new(), &LagSettings::default());
     assert_eq!(severities(&first), [(NoConsumer, Error)]);
 }
 
@@ -323,7 +323,13 @@ fn an_outage_and_the_first_new_owner_restart_the_stall_timeout() {
             if let Some(previous) = sample.as_ref().filter(|_| outages.contains(round)) {
                 next.forgive_outage(previous);
             }
-            next.find_problems(sample.as_ref(), &group_key(), &BTreeMap::new(), &LagSettings::default());
+            problems::add_to_sample(
+                &mut next,
+                sample.as_ref(),
+                &group_key(),
+                &BTreeMap::new(),
+                &LagSettings::default(),
+            );
             !kinds(sample.insert(next)).is_empty()
         })
     };

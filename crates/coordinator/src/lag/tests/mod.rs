@@ -15,10 +15,10 @@ use rsc_protocol::{GroupKey, Timestamp};
 use rsc_store::{CounterScope, GroupSample, ShardSample, StreamSample};
 use tokio::time::Instant;
 
-use super::ordering::Wait;
-use super::sampler::{Readings, Sample, SampledGroup};
-use super::shard::ShardState;
-use crate::LagSettings;
+use crate::sample::ordering::Wait;
+use crate::sample::shard::ShardState;
+use crate::sample::{Readings, Sample, SampledGroup};
+use crate::{LagSettings, problems};
 
 mod causes;
 
@@ -98,7 +98,13 @@ fn sample_retaining<const N: usize>(
     for round in 0..rounds {
         let mut next = next_sample(sample.as_ref(), &group, wait(round), script(round));
         next.add_retained(sample.as_ref(), &retained(round));
-        next.find_problems(sample.as_ref(), &group_key(), &reports(round), &LagSettings::default());
+        problems::add_to_sample(
+            &mut next,
+            sample.as_ref(),
+            &group_key(),
+            &reports(round),
+            &LagSettings::default(),
+        );
         sample = Some(next);
     }
     sample.unwrap()

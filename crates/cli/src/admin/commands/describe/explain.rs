@@ -8,6 +8,7 @@ use rsc_protocol::monitoring::{HistoryEntry, HistoryResponse};
 use rsc_protocol::ordering::{BlockingShard, OrderStatus};
 use rsc_protocol::problems::{GroupProblems, Problem, ProblemKind, Severity};
 use rsc_protocol::resize::{MigrationResponse, MigrationsResponse};
+use rsc_protocol::time::{ago, due};
 use rsc_protocol::{ErrorCode, ShardSet, pluralize};
 use serde_json::{Value, json};
 
@@ -23,7 +24,6 @@ use crate::admin::output::shell::shell_command;
 use crate::admin::output::transitions::{
     changed_member, describe_termination, describe_transition, is_about_member, is_about_shard, transitions,
 };
-use crate::process::time::{ago, due};
 
 /// Number of history entries searched for events about the shard or member.
 const HISTORY_SEARCH_LIMIT: usize = 1_000;

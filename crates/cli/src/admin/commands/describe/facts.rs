@@ -3,6 +3,7 @@
 use rsc_protocol::admin::{GroupResponse, GroupState};
 use rsc_protocol::diagnostics::{Assignments, ShardState};
 use rsc_protocol::instance::ActorState;
+use rsc_protocol::time::{ago, due};
 use rsc_protocol::{Timestamp, pluralize};
 use serde::Deserialize;
 
@@ -15,7 +16,6 @@ use crate::admin::error::CommandResult;
 use crate::admin::output::format::{duration, escaped, field, migration_state, or_unknown, plain, wire_name};
 use crate::admin::output::screen::Screen;
 use crate::admin::output::table::TableBuilder;
-use crate::process::time::{ago, due};
 
 /// The fields of `GET /monitoring/GROUP/actor` that are printed as text.
 #[derive(Deserialize)]

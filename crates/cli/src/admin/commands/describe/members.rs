@@ -2,6 +2,7 @@
 
 use rsc_protocol::admin::MemberState;
 use rsc_protocol::diagnostics::{MemberRow, Members, Termination};
+use rsc_protocol::time::ago;
 use rsc_protocol::{ShardSet, pluralize};
 
 use super::{MAX_ROWS, print_omitted};
@@ -11,7 +12,6 @@ use crate::admin::output::format::{
 };
 use crate::admin::output::screen::Screen;
 use crate::admin::output::table::TableBuilder;
-use crate::process::time::ago;
 
 /// In the short table, shards are counted if their ranges are longer than this.
 const MAX_RANGES_WIDTH: usize = 24;

@@ -6,6 +6,7 @@ use std::time::Duration;
 use eventsource_stream::{Event, EventStreamError, Eventsource};
 use futures_util::{Stream, StreamExt, stream};
 use rsc_client::TransportError;
+use rsc_process::log_writer::print_line;
 use rsc_protocol::admin::GroupResponse;
 use rsc_protocol::monitoring::EntryId;
 use serde_json::{Value, json};
@@ -15,7 +16,6 @@ use crate::admin::api::client::{Client, EventStream, Subscription, all_unavailab
 use crate::admin::error::CommandResult;
 use crate::admin::output::format::escaped;
 use crate::admin::output::screen::Screen;
-use crate::process::log_writer::print_line;
 
 /// Delay after every coordinator has failed.
 const RECONNECT_DELAY: Duration = Duration::from_secs(1);

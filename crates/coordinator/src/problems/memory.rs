@@ -1,0 +1,80 @@
+//! Describes a Redis node that is full, is filling up or may evict messages (protocol: "Redis memory").
+
+use rsc_protocol::memory::{LargeStream, MemoryCondition, MemoryProblem};
+use rsc_protocol::problems::{Action, Problem, ProblemKind, Severity};
+use rsc_protocol::{GroupKey, ShardSet, format_bytes};
+use rsc_store::{MemoryUsage, NodeMemory};
+
+use crate::health::eviction::describe_eviction;
+
+/// Describes a node that is full or filling up, and has `other_bytes` outside the streams.
+///
+/// `outgrowing_bytes` is the memory that it would need if consumers parked their backlogs.
+pub(crate) fn shortage_problem(
+    node: &str,
+    memory: &NodeMemory,
+    condition: MemoryCondition,
+    other_bytes: Option<u64>,
+    outgrowing_bytes: Option<u64>,
+) -> Problem {
+    let (severity, title, effect) = match (condition, &memory.evicting_policy) {
+        (MemoryCondition::Full, _) => {
+            (Severity::Error, "Publishing fails: Redis is full", "rejects new messages")
+        }
+        (_, Some(_)) => (Severity::Warning, "Redis is filling up", "evicts keys when it is full"),
+        (_, None) => (Severity::Warning, "Redis is filling up", "will reject new messages when it is full"),
+    };
+    let usage = match memory.usage {
+        MemoryUsage::Limited { used_bytes, max_bytes } => format!(
+            "uses {}% of maxmemory ({} of {})",
+            percent_used(used_bytes, max_bytes),
+            format_bytes(used_bytes),
+            format_bytes(max_bytes)
+        ),
+        MemoryUsage::Unlimited { .. } | MemoryUsage::Hidden => "has reached maxmemory".to_owned(),
+    };
+    let step = match other_bytes {
+        Some(bytes) => {
+            format!("Find the {} outside the streams with redis-cli --memkeys", format_bytes(bytes))
+        }
+        None => "Shrink the largest streams, or raise maxmemory".to_owned(),
+    };
+    let detail = match outgrowing_bytes.filter(|_| condition == MemoryCondition::Filling) {
+        Some(bytes) => {
+            let needed = format_bytes(bytes);
+            format!("Redis node {node} {usage}, and needs up to {needed} if consumers park their backlogs.")
+        }
+        None => format!("Redis node {node} {usage}, and {effect}."),
+    };
+    Problem::new(ProblemKind::RedisMemory, severity, ShardSet::new(), title, detail)
+        .with_next_step(step, Action::ShowHealth)
+}
+
+/// Describes a node's eviction policy, if that can remove messages.
+pub(crate) fn eviction_problem(node: &str, memory: &NodeMemory) -> Option<Problem> {
+    let detail = format!("{}.", describe_eviction(node, memory)?);
+    let title = "Redis may evict messages";
+    let problem = Problem::new(ProblemKind::RedisMemory, Severity::Warning, ShardSet::new(), title, detail)
+        .with_next_step(
+            "Set maxmemory-policy to noeviction, and use another Redis for caches",
+            Action::ShowHealth,
+        );
+    Some(problem)
+}
+
+/// Returns a node's problem, with the step for `group` if that is the one to free most memory.
+pub(crate) fn problem_of_group(node: &MemoryProblem, group: &GroupKey) -> Problem {
+    let is_own = |stream: &&LargeStream| {
+        stream.stream_prefix == group.stream_prefix()
+            && stream.consumer_group.as_deref().is_none_or(|name| name == group.consumer_group())
+    };
+    let mut problem = node.problem.clone();
+    if let Some(largest) = node.largest_streams.first().filter(is_own) {
+        problem.next_step = Some(largest.next_step.clone());
+    }
+    problem
+}
+
+pub(crate) fn percent_used(used_bytes: u64, max_bytes: u64) -> u128 {
+    u128::from(used_bytes) * 100 / u128::from(max_bytes.max(1))
+}

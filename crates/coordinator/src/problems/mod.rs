@@ -1,0 +1,17 @@
+//! Derives every problem that the API, metrics, CLI and console show (protocol: "Problems").
+//!
+//! The sampler calls `sampled` once per sample, which collects what `shards`, `failing`, `handlers` and
+//! `delays` find. It calls `memory` for each Redis node. For each request, `metadata` and `ownership` add
+//! what the group's current metadata shows. Nothing here performs I/O.
+
+mod delays;
+mod failing;
+mod handlers;
+pub(crate) mod memory;
+mod metadata;
+mod ownership;
+mod sampled;
+mod shards;
+
+pub use metadata::problems;
+pub(crate) use sampled::{add_to_sample, dead_letters, stale_sample};

@@ -1,0 +1,57 @@
+//! The flags, logs and status server of the commands that run the client library: `rsc consume`,
+//! `rsc produce` and `rsc sidecar`.
+
+pub mod consumer_arguments;
+pub mod consumer_log;
+pub mod counter;
+pub mod delivery_log;
+pub mod http_server;
+pub mod producer_arguments;
+pub mod status;
+
+use std::process::ExitCode;
+
+use anyhow::Context;
+use rsc_client::StartError;
+
+use crate::args::UsageError;
+use crate::logging::{LogFormat, init_logging};
+use crate::{open_files, panic};
+
+/// Sets up logging and runs `command` on a new runtime.
+///
+/// # Errors
+/// Fails if logging or the runtime cannot start, or if `command` fails.
+pub fn block_on(
+    log_format: LogFormat,
+    log_filter: &str,
+    command: impl Future<Output = anyhow::Result<ExitCode>>,
+) -> anyhow::Result<ExitCode> {
+    init_logging(log_format, log_filter)?;
+    panic::install_hook();
+    open_files::raise_limit();
+    let runtime = tokio::runtime::Runtime::new().context("failed to start the runtime")?;
+    let result = runtime.block_on(command);
+    // Do not wait for a stuck handler.
+    runtime.shutdown_background();
+    result
+}
+
+/// Converts a startup error, naming the CLI flag instead of the builder method.
+pub fn start_error(error: StartError) -> anyhow::Error {
+    let message = match error {
+        StartError::InvalidSetting { setting, reason } => {
+            let flag = match setting {
+                "credentials" => "token",
+                "redis" => "redis-url",
+                setting => &setting.replace('_', "-"),
+            };
+            format!("--{flag}: {reason}")
+        }
+        StartError::CoordinatorUrl(error) => format!("--coordinator: {error}"),
+        StartError::CoordinatorTls(error) => format!("--coordinator-ca-file: {error}"),
+        StartError::TokenFile(error) => format!("--token-file: {error}"),
+        other => return other.into(),
+    };
+    UsageError::new(message).into()
+}
