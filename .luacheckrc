@@ -10,7 +10,6 @@ local preludes = {
   "crates/protocol/src/key_list.lua",
   "crates/protocol/src/raise_fence.lua",
   "crates/protocol/src/retained.lua",
-  "crates/protocol/src/skips.lua",
   "crates/store/src/redis/lua/common.lua",
   "crates/store/src/redis/lua/drain.lua",
   "crates/store/src/redis/lua/envelope.lua",

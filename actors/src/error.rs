@@ -351,10 +351,7 @@ pub enum InDoubt {
         "some dead letters of group {0} may have been processed, or may still be; list the remaining ones"
     )]
     DeadLetters(GroupKey),
-    /// Skipping messages.
-    #[error("messages may have been skipped; repeat the request, which can leave a second dead letter")]
-    Skip,
-    /// Asking the shards' owners for a retry, or to skip a backlog.
+    /// Asking the shards' owners for a retry or a skip.
     #[error("the request may have been stored for some shards; it is safe to repeat it")]
     KeyRequest,
     /// Repairing the shards of the stream with this prefix.

@@ -49,7 +49,10 @@ export interface SkipOptions {
 }
 
 export interface Skipped {
-  /** The number of messages. For a backlog, it is the key's {@link KeyStatus.waiting}. */
+  /**
+   * The number of messages, without one whose running call has succeeded instead. For a backlog, it
+   * is the key's {@link KeyStatus.waiting}.
+   */
   count: number | null;
   /** Whether the skip may cover more messages than `count`. */
   isLowerBound: boolean;

@@ -53,7 +53,10 @@ class Skipped:
     """The result of `Group.skip`."""
 
     count: int | None
-    """The number of messages. For a backlog, it is the key's `KeyStatus.waiting`."""
+    """The number of messages, without one whose running call has succeeded instead.
+
+    For a backlog, it is the key's `KeyStatus.waiting`.
+    """
     is_lower_bound: bool
     """Whether the skip may cover more messages than `count`."""
     is_finished: bool

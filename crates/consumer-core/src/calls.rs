@@ -194,11 +194,7 @@ impl Calls {
     /// Starts a prepared call with those of its messages that may still be processed.
     pub(crate) fn on_handler_ready(&mut self, step: &mut Step<'_>, sessions: &mut Sessions, id: CallId) {
         let must_wait = |attempt: &Attempt| {
-            step.consumer
-                .scheduler
-                .shard(attempt.taken.shard())
-                .buffer
-                .waits_for_overdue_call(&attempt.taken.slot)
+            step.consumer.scheduler.shard(attempt.taken.shard()).buffer.must_not_start(&attempt.taken.slot)
         };
         if self.calls.get(&id).is_some_and(|call| call.attempts().any(must_wait)) {
             return self.put_back(step, sessions, id);

@@ -76,6 +76,8 @@ pub enum Mutant {
     OverdueKeyFreed,
     /// A request to skip a backlog also covers the messages that were published after it.
     SkipsLaterMessages,
+    /// A message is skipped beside its running call.
+    SkipsRunningMessage,
 }
 
 thread_local! {

@@ -121,7 +121,6 @@ impl Coordinator {
             tasks: tasks.clone(),
             routing: Arc::clone(&routing),
             retention_changed: Notify::new(),
-            skip_copy: tokio::sync::Mutex::default(),
             held: HeldRetention::default(),
             trim_progress: TrimProgress::default(),
             headroom: Headroom::default(),

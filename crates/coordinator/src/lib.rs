@@ -53,7 +53,7 @@ mod tests;
 
 pub use admin::validate::check_request;
 pub use coordinator::Coordinator;
-pub use data::{DataOperations, DeadLetterQuery, SkipResult};
+pub use data::{DataOperations, DeadLetterQuery};
 pub use groups::GroupAdmin;
 pub use groups::controls::ControlRequest;
 pub use health::Health;

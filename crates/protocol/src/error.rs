@@ -121,16 +121,14 @@ error_codes! {
     /// Another application may be using it. Check that nothing reads it any more, then repeat the
     /// deletion with `"force": true`.
     UnmanagedConsumerGroup = ("UNMANAGED_CONSUMER_GROUP", 409, Reread),
-    /// The shard's owner does not report on its messages, so it may be handling the one to skip.
+    /// A shard's owner has not promised to follow requests, so it can neither retry nor skip a message.
     ///
-    /// An owner that has just started reports within seconds. Otherwise pause the shard, skip the
-    /// message and resume. A retry, and the skip of a backlog, need a client that follows requests in
-    /// every shard that has an owner.
+    /// An owner that has just started does so within seconds. With another project's client, remove the
+    /// message with `XACK`, which keeps no copy.
     SkipNotSupported = ("SKIP_NOT_SUPPORTED", 409, Reread),
-    /// Too many skipped messages of the shard are waiting for its owner to acknowledge them.
+    /// Too many requests are waiting for the shard's owner.
     ///
-    /// The owner's handlers are probably stuck. Restart it. The requests to skip backlogs also have a
-    /// limit, which a shard reaches if it stays without an owner.
+    /// The shard is probably paused or has no owner. Resume it, or start a consumer.
     SkipListFull = ("SKIP_LIST_FULL", 409, Reread),
     /// The stream is being resized.
     ///

@@ -8,9 +8,7 @@ use base64::engine::general_purpose::STANDARD;
 
 use crate::monitoring::EntryId;
 
-/// The field of a mailbox that lists the requests, separated by spaces.
-pub const REQUESTS_FIELD: &str = "requests";
-/// The most bytes in that list. A longer one is ignored.
+/// The most bytes in a mailbox's field `requests`, which lists them separated by spaces. A longer one is ignored.
 pub const MAX_REQUESTS_BYTES: usize = 64 * 1_024;
 
 /// A request to a shard's owner. Its text identifies it, so storing it twice changes nothing.
@@ -22,6 +20,13 @@ pub enum KeyRequest {
         id: EntryId,
         /// Its delivery count when the request arrived. The request has no effect after a further attempt.
         attempts: u64,
+    },
+    /// `message:<id>:<requester>` dead-letters one message without another attempt. The requester is in base64.
+    Skip {
+        /// The message.
+        id: EntryId,
+        /// The name for the dead letter's error.
+        requester: String,
     },
     /// `skip:<last ID>:<key>:<requester>` or `discard:<last ID>:<key>`, with the texts in base64.
     SkipBacklog(BacklogRequest),
@@ -77,6 +82,9 @@ impl fmt::Display for KeyRequest {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             KeyRequest::Retry { id, attempts } => write!(formatter, "retry:{id}:{attempts}"),
+            KeyRequest::Skip { id, requester } => {
+                write!(formatter, "message:{id}:{}", STANDARD.encode(requester))
+            }
             KeyRequest::SkipBacklog(BacklogRequest { key, last_id, disposal }) => {
                 let key = STANDARD.encode(key);
                 match disposal {
@@ -96,6 +104,7 @@ impl FromStr for KeyRequest {
     fn from_str(text: &str) -> Result<Self, InvalidRequest> {
         let parse_id = |id: &str| id.parse().map_err(|_| InvalidRequest);
         let decode = |text: &str| STANDARD.decode(text).map_err(|_| InvalidRequest);
+        let decode_text = |text: &str| String::from_utf8(decode(text)?).map_err(|_| InvalidRequest);
         let backlog = |last_id, key, disposal| {
             Ok(KeyRequest::SkipBacklog(BacklogRequest {
                 key: decode(key)?,
@@ -108,9 +117,11 @@ impl FromStr for KeyRequest {
                 id: parse_id(id)?,
                 attempts: attempts.parse().map_err(|_| InvalidRequest)?,
             }),
+            ["message", id, requester] => {
+                Ok(KeyRequest::Skip { id: parse_id(id)?, requester: decode_text(requester)? })
+            }
             ["skip", last_id, key, requester] => {
-                let requester = String::from_utf8(decode(requester)?).map_err(|_| InvalidRequest)?;
-                backlog(last_id, key, Disposal::DeadLetter { requester })
+                backlog(last_id, key, Disposal::DeadLetter { requester: decode_text(requester)? })
             }
             ["discard", last_id, key] => backlog(last_id, key, Disposal::Discard),
             _ => Err(InvalidRequest),
@@ -124,7 +135,7 @@ mod tests {
 
     #[test]
     fn list_keeps_only_the_entries_that_can_be_removed_by_their_text() {
-        let valid = ["retry:5-1:3", "skip:7-0:/yA6:YW5u", "discard:7-0:YQ=="];
+        let valid = ["retry:5-1:3", "skip:7-0:/yA6:YW5u", "discard:7-0:YQ==", "message:7-0:YW5u"];
         let list = format!("{} retry:05-1:3 pause:1-0 discard:7-0:! ", valid.join(" "));
         let requests = parse_requests(&list);
         assert_eq!(requests.iter().map(KeyRequest::to_string).collect::<Vec<_>>(), valid);

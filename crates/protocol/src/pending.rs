@@ -1,6 +1,6 @@
 //! Blocked keys, and skipping their messages (protocol: "Blocked keys").
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
@@ -12,17 +12,11 @@ use crate::selection::{ErrorCount, Selection};
 
 /// The field of a mailbox that has the owner's [`ShardReport`].
 pub const REPORT_FIELD: &str = "report";
-/// Followed by the group, the field of a shard's fence that lists the skipped messages.
-pub const SKIP_FIELD_PREFIX: &str = "skip:";
-/// Defines the Lua function `pending_skips`, which reads that list.
-pub const SKIPS_LUA: &str = include_str!("skips.lua");
 
 /// The most keys in a [`ShardReport`].
 pub const MAX_REPORTED_KEYS: usize = 20;
 /// The most bytes in the JSON of a [`ShardReport`]. A longer one is ignored.
 pub const MAX_REPORT_BYTES: usize = 16 * 1_024;
-/// The most entries in a shard's list of skipped messages, as in `skips.lua`.
-pub const MAX_SKIPS: usize = 100;
 /// The length in bytes to which a reported key is cut.
 pub const MAX_KEY_BYTES: usize = 256;
 /// The length in bytes to which a reported error is cut.
@@ -36,9 +30,9 @@ pub const EARLIER_ERROR: &str = "an attempt failed before the shard's last hando
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ShardReport {
-    /// The owner. By reporting, it promises to acknowledge skipped messages.
+    /// The owner.
     pub member_id: String,
-    /// The `instanceId` of its heartbeats, if they have one. The promise does not bind a later process
+    /// The `instanceId` of its heartbeats, if they have one. The report says nothing about a later process
     /// with the same member ID.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub instance_id: Option<String>,
@@ -247,18 +241,6 @@ pub(crate) fn shorten(text: &str, max_bytes: usize) -> &str {
     (0..=max_bytes).rev().find_map(|end| text.get(..end)).unwrap_or_default()
 }
 
-/// Parses a list of skipped messages into the ID of each one's dead letter.
-///
-/// That is [`EntryId::MIN`] if the message had been deleted. Invalid entries are left out.
-#[must_use]
-pub fn parse_skips(list: &str) -> BTreeMap<EntryId, EntryId> {
-    let parse = |skip: &str| {
-        let (id, dead_letter) = skip.split_once('=')?;
-        Some((id.parse().ok()?, dead_letter.parse().ok()?))
-    };
-    list.split(' ').filter_map(parse).collect()
-}
-
 /// Response of `GET …/pending`.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -296,7 +278,7 @@ pub struct PendingKey {
     pub queue_length: Option<u64>,
     /// The member that owns the shard.
     pub owner: Option<String>,
-    /// Whether the message has been skipped, and only its acknowledgement is missing.
+    /// Whether a request to skip the message waits for the shard's owner.
     pub is_skipped: bool,
     /// Whether the key is one of the group's held keys after a resize.
     #[serde(default)]
@@ -359,7 +341,7 @@ pub struct SkipResponse {
     pub dry_run: bool,
     /// The group's dead-letter stream.
     pub dead_letter_key: String,
-    /// The skipped messages, at most 1,000. Those of a backlog are not listed.
+    /// The messages that the owners were asked to skip, at most 1,000. Those of a backlog are not listed.
     pub messages: Vec<SkippedMessage>,
     /// The key's backlog, if the request has `backlog`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -369,7 +351,7 @@ pub struct SkipResponse {
     pub errors: Vec<ErrorCount>,
     /// The number of further messages that match the selection, and need another request.
     pub remaining: u64,
-    /// Why the selection may have missed messages.
+    /// Why the selection may have missed messages, or why a skip has to wait.
     pub warnings: Vec<String>,
     /// In the dry run of a selection, the request fields that limit the real request to what it describes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -405,13 +387,24 @@ pub struct SkippedMessage {
     pub owner: Option<String>,
     /// Whether that member retains the message, or reported that its handler has been running for a while.
     pub is_running: bool,
-    /// `false` if the message had been trimmed or deleted, so that there is nothing to keep.
+    /// Whether the message had been trimmed or deleted, so that there is nothing to keep.
+    #[serde(default)]
+    pub is_deleted: bool,
+    /// Whether the message has a dead letter by now, or would get one after a dry run.
     pub has_dead_letter: bool,
-    /// The dead letter's ID. `null` in a dry run.
+    /// The dead letter's ID, if it is known.
     pub dead_letter_id: Option<EntryId>,
-    /// Whether the message is acknowledged. Otherwise the shard's current or next owner acknowledges
-    /// it once no handler is running for it.
+    /// Whether the message is acknowledged. Otherwise the shard's current or next owner skips it once no
+    /// handler is running for it.
     pub is_acknowledged: bool,
+}
+
+impl SkippedMessage {
+    /// Returns whether the message was finished before its owner could skip it, as by a call that succeeded.
+    #[must_use]
+    pub fn was_handled(&self) -> bool {
+        self.is_acknowledged && !self.has_dead_letter && !self.is_deleted
+    }
 }
 
 #[cfg(test)]

@@ -84,7 +84,7 @@ pub struct MessageStatus {
     /// The earlier message of the key, in the same shard, that a pending message waits for.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub blocked_by: Option<EntryId>,
-    /// Whether a pending message has been skipped, and only its acknowledgement is missing.
+    /// Whether a request to skip the pending message waits for the shard's owner.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_skipped: bool,
     /// The message's newest dead letter. After a seek, an unread or pending message can have one too.

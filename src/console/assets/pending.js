@@ -26,7 +26,7 @@ const STATES = {
   BUSY: ["busy", "", "The key is moving, but has a long queue."],
   OK: ["ok", "good", "The key waits for nothing but its turn."],
   UNKNOWN: ["unknown", "", "No consumer reports on this shard. These are its oldest pending messages."],
-  SKIPPED: ["skipped", "busy", "The key continues when no handler is running for the message."],
+  SKIPPED: ["skipped", "busy", "The shard's owner skips the message once no handler is running for it."],
 };
 /** In these states nothing is wrong with the message, so skipping it is not offered. */
 const NOT_AT_FAULT = ["BUSY", "HELD"];
@@ -50,15 +50,22 @@ export function describeSkip(
   if (!messages.length) return [h("p", {}, "No failing message matches."), warnings(result)];
   const subject = (items) =>
     messages.length === 1 ? `Message ${items[0].id}` : plural(items.length, "message");
-  const verb = (items) => (dryRun ? "would be" : items.length === 1 ? "was" : "were");
-  const copied = messages.filter((message) => message.hasDeadLetter);
-  const lost = messages.filter((message) => !message.hasDeadLetter);
+  const verb = (items) => {
+    if (dryRun) return "would be";
+    if (items.some((message) => !message.isAcknowledged)) return "will be";
+    return items.length === 1 ? "was" : "were";
+  };
+  // A warning names the messages that were handled before the skip.
+  const copied = messages.filter(
+    (message) => !message.isDeleted && (message.hasDeadLetter || !message.isAcknowledged),
+  );
+  const lost = messages.filter((message) => message.isDeleted);
   const isWaiting = messages.some((message) => (dryRun ? message.isRunning : !message.isAcknowledged));
   const sentences = [
     copied.length && [`${subject(copied)} ${verb(copied)} dead-lettered to `, isolated(deadLetterKey), "."],
     lost.length &&
       `${subject(lost)} ${verb(lost)} skipped without a dead letter, after trimming or deletion.`,
-    isWaiting && "A key continues when no handler is running for it. Restart a member that hangs.",
+    isWaiting && "A skip waits for the shard's owner and for a running handler. Restart a member that hangs.",
     remaining && `Skip again for the other ${count(remaining)}.`,
   ];
   const keys = messages.filter((message) => "key" in message).map((message) => message.key);

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use actix_web::web::Data;
 use actix_web::{HttpRequest, HttpResponse};
-use rsc_coordinator::{DeadLetterAction, DeadLetterQuery, SkipResult};
+use rsc_coordinator::{DeadLetterAction, DeadLetterQuery};
 use rsc_protocol::key_operations::RetryRequest;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::pending::{SkipRequest, SkipResponse};
@@ -95,12 +95,9 @@ pub(crate) async fn skip(
     // The audit entry of a failed request also says what was requested.
     record_change(&http, &requested, ());
     check_selection(&http, &state, &selection)?;
-    let SkipResult { response, error } = state.coordinator.data().skip(&group, request).await?;
+    let response = state.coordinator.data().skip(&group, request).await?;
     record_change(&http, &requested, audited_skip(&response));
-    match error {
-        Some(error) => Err(error.into()),
-        None => Ok(json_response(HttpResponse::Ok(), &response)),
-    }
+    Ok(json_response(HttpResponse::Ok(), &response))
 }
 
 /// `POST …/retry`.

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use rsc_client::consumer::{BoxError, Declined, Message};
 use rsc_protocol::ErrorCode;
+use rsc_protocol::keys::mailbox_key;
 use rsc_protocol::monitoring::FieldText;
 use rsc_protocol::pending::{KeyState, PendingKey, PendingResponse, SkipResponse, SkippedMessage};
 use rsc_testkit::{Cli, Daemon, Member, RedisServer, Response, wait_until};
@@ -17,7 +18,6 @@ use crate::support::{
 };
 
 const HOUR: Duration = Duration::from_secs(3_600);
-const FENCE: &str = "orders:fence:{orders:0}";
 const MAILBOX: &str = "orders:{orders:0}:g:mailbox";
 
 async fn pending(daemon: &Daemon) -> PendingResponse {
@@ -126,7 +126,7 @@ async fn consumer_that_starts_on_a_full_redis_reports_and_follows_a_skip() {
     assert!(skipped(&skip(&daemon, &ids[0]).await).is_acknowledged);
 }
 
-/// The 30 oldest failures fill the shard's report, and the 200 others exceed its list of skips.
+/// The 30 oldest failures fill the shard's report, so only its key list has the 200 others.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn skips_all_messages_with_one_error_and_no_others() {
     let (redis, daemon, _stream, log) = setup(1).await;
@@ -170,9 +170,49 @@ async fn skips_all_messages_with_one_error_and_no_others() {
     wait_for_plan(&daemon, "--error stock", 30).await;
     rsc(&daemon, "pause orders g --reason r").await;
     wait_for_row(&daemon, |row| row.owner.is_none()).await;
-    rsc(&daemon, "skip orders g --key customer-2 --reason r").await;
-    assert_eq!(dead_letters(&redis).len(), 201);
+    let waiting = rsc(&daemon, "skip orders g --key customer-2 --reason r").await;
+    assert!(waiting.starts_with("1 message will be dead-lettered"), "{waiting}");
+    rsc(&daemon, "resume orders g --reason r").await;
+    wait_until("the next owner skips", async || dead_letters(&redis).len() == 201).await;
     assert!(dead_letters(&redis)[200].ends_with("rsc-key customer-2 number 2"));
+}
+
+/// The long name makes the requests exceed the shard's list.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn waits_for_the_result_of_a_thousand_skips() {
+    let (redis, daemon, _stream, log) = setup(1).await;
+    let keys: Vec<String> = (0..1_000).map(|number| format!("customer-{number}")).collect();
+    add_keyed(&redis, keys.iter().map(String::as_str)).await;
+    let builder = consumer_builder(&daemon, &redis, &log, "a").retry_delay(HOUR).max_retry_delay(HOUR);
+    let _consumer = builder.start(|_: Message| std::future::ready(Err::<(), _>("down"))).await.unwrap();
+    wait_for_plan(&daemon, "--error down", 1_000).await;
+
+    let body = json!({"error": "down", "requestedBy": "x".repeat(80)});
+    let response: SkipResponse =
+        daemon.api().post("/coord/v1/streams/orders/groups/g/skip", &body).await.parse();
+    let done = response
+        .messages
+        .iter()
+        .filter(|message| message.is_acknowledged && message.dead_letter_id.is_some());
+    assert_eq!((done.count(), dead_letters(&redis).len()), (1_000, 1_000));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn skip_of_a_call_that_succeeds_leaves_no_dead_letter() {
+    let (redis, daemon, _stream, log) = setup(1).await;
+    let ids = add_keyed(&redis, ["a"]).await;
+    let gate = Arc::new(Semaphore::new(0));
+    let _consumer =
+        consumer_builder(&daemon, &redis, &log, "a").start(gated_handler(&log, &gate)).await.unwrap();
+    wait_for_row(&daemon, |row| row.state == KeyState::Running).await;
+    let succeed = async {
+        wait_for_row(&daemon, |row| row.is_skipped).await;
+        gate.add_permits(1);
+    };
+    let command = format!("skip orders g --shard 0 --id {}", ids[0]);
+    let (output, ()) = tokio::join!(rsc(&daemon, &command), succeed);
+    assert!(output.contains("was not skipped, because it was handled first"), "{output}");
+    assert_eq!((log.numbers(), dead_letters(&redis).len()), (vec![0], 0));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -212,11 +252,9 @@ async fn skipped_message_stays_pending_while_its_handler_runs() {
     let by_key = Cli::for_daemon(&daemon).run(&["skip", "orders", "g", "--key", "a", "--reason", "r"]).await;
     assert!(by_key.stderr.contains(&format!("--shard 0 --id {}", ids[0])), "{}", by_key.stderr);
 
-    // Of two concurrent requests, either one is refused or both name the same dead letter.
     let (first, second) = tokio::join!(skip(&daemon, &ids[0]), skip(&daemon, &ids[0]));
-    let accepted = if first.status.is_success() { first } else { second };
-    assert!(!skipped(&accepted).is_acknowledged);
-    assert_eq!(dead_letters(&redis).len(), 1);
+    assert!(!skipped(&first).is_acknowledged && !skipped(&second).is_acknowledged);
+    assert!(dead_letters(&redis).is_empty());
     wait_for_row(&daemon, |row| row.is_skipped).await;
     assert_eq!((pending_entries(&redis, 0).await.len(), log.numbers()), (2, vec![0]));
 
@@ -225,6 +263,7 @@ async fn skipped_message_stays_pending_while_its_handler_runs() {
     log.wait_for_messages(2).await;
     assert_eq!(log.numbers()[..2], [0, 1]);
     wait_until("the skip is acknowledged", async || pending_entries(&redis, 0).await.len() == 1).await;
+    assert_eq!(dead_letters(&redis).len(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -232,7 +271,8 @@ async fn next_owner_follows_a_skip_but_not_one_from_before_a_replay() {
     let (redis, daemon, _stream, log) = setup(1).await;
     let ids = add_keyed(&redis, ["a", "a"]).await;
     redis.exec(&["XREADGROUP", "GROUP", "g", "gone", "COUNT", "1", "STREAMS", "orders:0", ">"]);
-    redis.exec(&["HSET", FENCE, "skip:g", &format!("{}=1-1 {}=1-2", ids[0], ids[1])]);
+    let requests = format!("message:{}:YWRh message:{}:YWRh", ids[0], ids[1]);
+    redis.exec(&["HSET", &mailbox_key("orders", 0, "g"), "requests", &requests]);
     let _consumer =
         consumer_builder(&daemon, &redis, &log, "a").start(recording_handler(&log)).await.unwrap();
     log.wait_for_messages(1).await;
@@ -263,43 +303,50 @@ async fn refuses_while_another_kind_of_client_owns_the_shard() {
     abandon_messages(&redis);
     let mut member = Member::new(&daemon.api(), stream.group(), "other");
     member.heartbeat().await;
-    // Neither an oversized report nor an invalid list of skips has any effect.
+    // Neither an oversized report nor an invalid list of requests has any effect.
     let report = json!({"memberId": "other", "padding": "x".repeat(1 << 20)}).to_string();
     redis.exec(&["HSET", MAILBOX, "report", &report]);
-    redis.exec(&["HSET", FENCE, "skip:g", &"99999999999999999999999-0=1-1 ".repeat(9_999)]);
+    redis.exec(&["HSET", &mailbox_key("orders", 0, "g"), "requests", &"message:1-1:! ".repeat(9_999)]);
     let row = wait_for_row(&daemon, |row| row.owner.is_some()).await;
     assert_eq!((row.state, row.key), (KeyState::Unknown, Some(FieldText("a".into()))));
     let message = skip(&daemon, &ids[0]).await.expect_error(ErrorCode::SkipNotSupported);
-    assert!(message.contains("rsc pause") && dead_letters(&redis).is_empty(), "{message}");
+    assert!(message.contains("XACK") && dead_letters(&redis).is_empty(), "{message}");
     let selected =
         Cli::for_daemon(&daemon).run(&["skip", "orders", "g", "--key", "a", "--reason", "r"]).await;
-    assert!(selected.stderr.contains("shard 0 could not be examined"), "{selected:?}");
+    assert!(selected.stderr.contains("XACK"), "{selected:?}");
 
     // Nor has the report of an earlier process with the same member ID.
-    redis.exec(&["HSET", MAILBOX, "report", r#"{"memberId": "other", "instanceId": "earlier"}"#]);
+    redis.exec(&[
+        "HSET",
+        MAILBOX,
+        "report",
+        r#"{"memberId": "other", "instanceId": "earlier", "keyList": "COMPLETE"}"#,
+    ]);
     skip(&daemon, &ids[0]).await.expect_error(ErrorCode::SkipNotSupported);
 
     member.leave().await;
-    assert!(skipped(&skip(&daemon, &ids[0]).await).is_acknowledged);
-    assert!(pending_entries(&redis, 0).await.is_empty());
+    assert!(!skipped(&skip(&daemon, &ids[0]).await).is_acknowledged);
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn keeps_all_of_a_large_message_and_needs_nothing_of_a_deleted_one() {
-    let (redis, daemon, _stream, _) = setup(1).await;
+    let (redis, daemon, _stream, log) = setup(1).await;
     redis.exec(&["XADD", "orders:0", "1-1", "payload", &"x".repeat(5 << 20)]);
     redis.exec(&["XADD", "orders:0", "1-2", "payload", "x"]);
     abandon_messages(&redis);
     redis.exec(&["XDEL", "orders:0", "1-2"]);
     redis.exec(&["CONFIG", "SET", "maxmemory", "1"]);
-    assert!(!skipped(&skip(&daemon, "1-2").await).has_dead_letter);
+    assert!(skipped(&skip(&daemon, "1-2").await).is_deleted);
     skip(&daemon, "1-1").await.success();
-    assert!(pending_entries(&redis, 0).await.is_empty());
+    let _consumer =
+        consumer_builder(&daemon, &redis, &log, "a").start(recording_handler(&log)).await.unwrap();
+    wait_until_acked(&redis, 1).await;
+    assert_eq!((log.numbers().len(), dead_letters(&redis).len()), (0, 1));
     assert!(dead_letters(&redis)[0].len() > 5 << 20);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn skips_on_a_paused_shard() {
+async fn skip_waits_out_a_pause() {
     let (redis, daemon, _stream, log) = setup(1).await;
     let ids = add_keyed(&redis, ["a", "a"]).await;
     let builder = consumer_builder(&daemon, &redis, &log, "a").retry_delay(HOUR).max_retry_delay(HOUR);
@@ -307,10 +354,15 @@ async fn skips_on_a_paused_shard() {
     wait_for_row(&daemon, |row| row.state == KeyState::Failing).await;
     rsc(&daemon, "pause orders g --reason r").await;
     wait_for_row(&daemon, |row| row.owner.is_none()).await;
-    assert!(skipped(&skip(&daemon, &ids[0]).await).is_acknowledged);
+    let response: SkipResponse = skip(&daemon, &ids[0]).await.parse();
+    assert_eq!(response.warnings, ["the skip in shard 0 waits for an owner"]);
     rsc(&daemon, "resume orders g --reason r").await;
     wait_until_acked(&redis, 1).await;
     assert_eq!(log.numbers(), [0, 1]);
+    assert!(
+        dead_letters(&redis)[0]
+            .contains("rsc-deliveries 1 rsc-group g rsc-error skipped by ada: out of stock")
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -318,7 +370,7 @@ async fn seek_replays_a_skipped_message_which_can_be_skipped_again() {
     let (redis, daemon, _stream, log) = setup(1).await;
     let ids = add_keyed(&redis, ["a", "a"]).await;
     abandon_messages(&redis);
-    redis.exec(&["HSET", FENCE, "skip:g", &format!("{}=1-1", ids[0])]);
+    skip(&daemon, &ids[0]).await.success();
     rsc(&daemon, "seek orders g --to earliest --reason r").await;
     // A client that does not follow skips makes the message pending again.
     abandon_messages(&redis);

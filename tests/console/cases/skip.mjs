@@ -38,9 +38,13 @@ export default async function ({ page, url, ask, until }) {
   await click("Skip");
   assert.match(await page.locator("dialog").innerText(), /<b>ada<\/b>[^]*State:[^]*<i>no-stock<\/i>/);
   await confirm("would be dead-lettered", "Skip message");
+  await page.locator(".outcome").getByText("the skip in shard 0 waits for an owner").waitFor();
+  // This is what the shard's next owner does.
+  await ask("XADD orders:billing:dlq * rsc-stream orders:0 rsc-id 1-0 rsc-deliveries 3 rsc-group billing rsc-error <i>no-stock</i> rsc-key <b>ada</b> amount invalid");
+  await ask("XACK orders:0 billing 1-0");
   await page.getByText("No key is blocked or busy.").waitFor();
-  await page.locator(".outcome").getByRole("link", { name: "Show the dead letters" }).click();
-  await page.locator(".dead-letter-list").getByText("skipped by tester: <i>no-stock</i>").waitFor();
+  await openTab(page, "Dead letters");
+  await page.locator(".dead-letter-list").getByText("<i>no-stock</i>").first().waitFor();
   await click("Redrive");
   await confirm("follow any newer messages", "Redrive");
   await page.getByText("1 dead letter redriven.").waitFor();

@@ -1,7 +1,7 @@
 // Many messages that fail alike: the bulk skip, the selection of dead letters, and a key's search.
 
 import assert from "node:assert/strict";
-import { createStream, Member, settle } from "../lib/member.mjs";
+import { call, createStream, Member, settle } from "../lib/member.mjs";
 
 const LONG_ERROR = "the-tax-service-rejected-the-invoice/".repeat(12);
 const FAILURES = [["14911", LONG_ERROR], ["12583", LONG_ERROR], ["17850", "no-stock"]];
@@ -13,7 +13,7 @@ export default async function ({ page, url, ask, until }) {
   const keys = FAILURES.map(([key, lastError], at) => ({ id: `${at + 1}-0`, state: "FAILING", key, attempts: 3, lastError, queueLength: 1 }));
   for (const { id, key } of keys) await ask(`XADD orders:0 ${id} rsc-key ${key} total 5`);
   await ask("XREADGROUP GROUP billing worker STREAMS orders:0 >");
-  await ask(`HSET orders:{orders:0}:billing:mailbox report ${JSON.stringify({ memberId: member.id, instanceId: member.instance, keys })}`);
+  await ask(`HSET orders:{orders:0}:billing:mailbox report ${JSON.stringify({ memberId: member.id, instanceId: member.instance, keyList: "COMPLETE", keys })}`);
   await ask("XADD orders:billing:dlq 1-0 rsc-stream orders:0 rsc-id 0-1 rsc-deliveries 5 rsc-group billing rsc-error timeout rsc-key 99");
   const dialog = page.locator("dialog");
   const click = (name) => page.getByRole("button", { name, exact: true }).click();
@@ -43,9 +43,18 @@ export default async function ({ page, url, ask, until }) {
 
   await click("Skip by error or key");
   await dialog.getByLabel("Error contains").fill("tax-service");
-  await confirm(/^2 messages would be dead-lettered[^]*Keys\s+14911\s+12583$/, "Skip messages");
+  // The member carries out the requests while the dialog waits.
+  const skipAsOwner = async () => {
+    const skipped = async () => (await call(url, "GET", "monitoring/streams/orders/groups/billing/pending")).keys.filter((row) => row.isSkipped);
+    await until("the skips are requested", async () => (await skipped()).length === 2);
+    for (const { id, key } of keys.slice(0, 2)) {
+      await ask(`XADD orders:billing:dlq * rsc-stream orders:0 rsc-id ${id} rsc-deliveries 3 rsc-group billing rsc-error ${LONG_ERROR} rsc-key ${key} total 5`);
+      await ask(`XACK orders:0 billing ${id}`);
+    }
+  };
+  await Promise.all([confirm(/^2 messages would be dead-lettered[^]*Keys\s+14911\s+12583$/, "Skip messages"), skipAsOwner()]);
   await page.locator(".outcome").getByRole("link").click();
-  await shows(".dead-letters .error-counts tbody", /^2\s+skipped by tester: the-tax-service\S+\s+1\s+timeout$/);
+  await shows(".dead-letters .error-counts tbody", /^2\s+the-tax-service\S+\s+1\s+timeout$/);
   await page.locator(".error-counts").getByRole("link", { name: "timeout" }).click();
   await page.waitForURL(/error=timeout$/);
   await page.reload();

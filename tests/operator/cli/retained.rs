@@ -108,9 +108,11 @@ async fn pause_and_skip_wait_for_a_retained_job() {
     assert_eq!(fixture.pending_count(), 12);
 
     fixture.retain("12-0", ABANDONED_MS);
-    fixture.expect(skip, 0, "was dead-lettered").await;
-    assert_eq!(fixture.pending_count(), 11);
-    assert_eq!(fixture.get::<Assignments>("assignments").await.shards[0].state, ShardState::Paused);
+    let is_paused =
+        async || fixture.get::<Assignments>("assignments").await.shards[0].state == ShardState::Paused;
+    fixture.expect(skip, 0, "the skip in shard 0 waits for an owner").await;
+    wait_until("the shard is paused", is_paused).await;
+    assert_eq!(fixture.pending_count(), 12);
 }
 
 #[tokio::test]

@@ -61,12 +61,8 @@ async fn does_not_copy_a_message_above_the_limit() {
     let fixture = Fixture::new().await;
     // Many small fields count as a large message, and are cheaper to read than 64 MiB.
     let fields = vec![""; 1_100_000];
-    for key in [DLQ, "orders:0"] {
-        fixture.redis.exec(&[&["XADD", key, "1-1"], &fields[..]].concat());
-    }
-    fixture.exec("XCLAIM orders:0 billing gone 0 1-1 FORCE JUSTID");
+    fixture.redis.exec(&[&["XADD", DLQ, "1-1"], &fields[..]].concat());
     fixture.expect("dlq redrive orders billing --all --reason r", 2, &["1-1 is too large"]).await;
-    fixture.expect("skip orders billing --shard 0 --id 1-1 --reason r", 2, &["1-1 is too large"]).await;
 }
 
 mod paired {

@@ -66,7 +66,8 @@ pub struct Retried {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Skipped {
-    /// The number of messages. For a backlog, it is the key's [`waiting`](KeyStatus::waiting).
+    /// The number of messages, without one whose running call has succeeded instead. For a backlog, it is the
+    /// key's [`waiting`](KeyStatus::waiting).
     pub count: Option<u64>,
     /// Whether the skip may cover more messages than `count`.
     pub is_lower_bound: bool,
@@ -80,8 +81,9 @@ impl Skipped {
     pub(super) fn from_responses(dry_run: &SkipResponse, response: SkipResponse) -> Self {
         let mut warnings = response.warnings;
         let Some((planned, backlog)) = dry_run.backlog.as_ref().zip(response.backlog) else {
+            let handled = response.messages.iter().filter(|message| message.was_handled()).count();
             return Skipped {
-                count: Some(response.messages.len() as u64),
+                count: Some((response.messages.len() - handled) as u64),
                 is_lower_bound: false,
                 is_finished: response.messages.iter().all(|message| message.is_acknowledged),
                 warnings,

@@ -155,11 +155,8 @@ pub enum Reply {
     /// least one. It is `None` if the message is deleted, has no key or is meant for another group.
     Keys(Vec<Option<Entry>>),
     Ids(Vec<EntryId>),
-    /// The skipped messages and the other requests, the oldest first.
-    Requests {
-        skipped: Vec<EntryId>,
-        requests: Vec<KeyRequest>,
-    },
+    /// The oldest first.
+    Requests(Vec<KeyRequest>),
     KeyList(KeyPages),
     /// The bytes that count towards `maxmemory`.
     UsedMemory(u64),

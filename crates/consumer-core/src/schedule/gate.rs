@@ -71,6 +71,8 @@ pub(super) struct Gate {
     pub(super) overdue_in_shard: OverdueInShard,
     /// The requests to skip backlogs by their keys, the oldest first.
     backlog_requests: BTreeMap<Vec<u8>, Vec<BacklogRequest>>,
+    /// The messages to skip singly, each with its requester.
+    pub(super) skip_requests: BTreeMap<EntryId, String>,
     pub(super) order: Order,
 }
 
@@ -95,6 +97,11 @@ impl Gate {
         for request in requests {
             self.backlog_requests.entry(request.key.clone()).or_default().push(request.clone());
         }
+    }
+
+    /// Returns whether a message is to be skipped, singly or with its key's backlog.
+    pub(super) fn is_skipped(&self, entry: &Entry) -> bool {
+        self.skip_requests.contains_key(&entry.position) || self.backlog_request(entry).is_some()
     }
 
     /// Returns the newest request that covers a message.

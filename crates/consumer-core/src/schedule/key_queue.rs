@@ -231,7 +231,7 @@ impl KeyQueue {
             }
             return NextStep::Nothing;
         }
-        if self.slots.front().is_some_and(|first| gate.backlog_request(&first.entry).is_some()) {
+        if self.slots.front().is_some_and(|first| gate.is_skipped(&first.entry)) {
             // A full Redis can refuse the dead letters for long, so the reader must not wait for them.
             self.leave_fresh_lane(ledger);
             if self.slots.is_empty() {
@@ -351,9 +351,7 @@ impl KeyQueue {
         for slot in self.slots.iter().take(batch.limits.per_key) {
             let is_first = self.taken.is_empty();
             let may_follow = || {
-                !slot.is_early
-                    && slot.admission(gate) == Admission::Start
-                    && gate.backlog_request(&slot.entry).is_none()
+                !slot.is_early && slot.admission(gate) == Admission::Start && !gate.is_skipped(&slot.entry)
             };
             let may_start = is_first || may_follow();
             if !may_start || !batch.try_add(slot, now) {
@@ -503,6 +501,10 @@ impl KeyQueue {
             self.unschedule();
             self.note_progress();
         }
+    }
+
+    pub(super) fn ids(&self) -> impl Iterator<Item = EntryId> {
+        self.slots.iter().map(|slot| slot.entry.position).chain(self.parked.iter().map(|parked| parked.id))
     }
 
     pub(super) fn len(&self) -> usize {

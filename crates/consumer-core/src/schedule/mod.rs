@@ -9,7 +9,7 @@
 //! | --- | --- |
 //! | [`scheduler`] | Which key a free handler gets. Start reading here |
 //! | [`running`] | How many retries may run |
-//! | [`shard`], [`skips`] | How much a shard reads, and when it acknowledges |
+//! | [`shard`] | How much a shard reads, and when it acknowledges |
 //! | [`buffer`] | Which keys are ready, and which messages are parked |
 //! | [`key_queue`], [`retained_call`] | What becomes of a key's messages |
 //! | [`batch`] | Which messages may run together |
@@ -34,7 +34,6 @@ mod scheduler;
 mod shard;
 #[cfg(test)]
 mod simulation;
-mod skips;
 mod slot;
 
 pub(crate) use self::buffer::{FetchPlan, QueueId};

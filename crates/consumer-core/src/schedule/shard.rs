@@ -15,8 +15,8 @@ use super::gate::{Gate, OverdueKeys};
 use super::key_queue::Settlement;
 use super::lane::{Lane, PerLane};
 use super::retained_call::RetainedCall;
-use super::skips::{Cause, Skips};
 use super::slot::{Pool, Slot};
+use crate::model::entry::Entry;
 use crate::model::settings::{Order, Settings};
 use crate::model::watermarks::Watermarks;
 
@@ -57,7 +57,6 @@ pub(crate) struct Shard {
     finished: Vec<EntryId>,
     /// All messages in `buffer`, including the parked ones, and in `finished`.
     pub(super) tracked_ids: HashSet<EntryId>,
-    skips: Skips,
     /// The size of recent messages, in bytes. It rises immediately and falls gradually.
     pub(super) message_size: usize,
     /// Until these times, the next read or fetch is expected to bring a lane more messages.
@@ -78,7 +77,6 @@ impl Shard {
             ended_retained_calls: Vec::new(),
             finished: Vec::new(),
             tracked_ids: HashSet::default(),
-            skips: Skips::default(),
             message_size: INITIAL_MESSAGE_SIZE,
             expected_until: PerLane::default(),
             search_at: Duration::ZERO,
@@ -135,7 +133,7 @@ impl Shard {
         }
         for slot in slots {
             let entry = Arc::clone(&slot.entry);
-            if self.skips.was_skipped(entry.position) || !self.tracked_ids.insert(entry.position) {
+            if !self.tracked_ids.insert(entry.position) {
                 continue;
             }
             let only_group = entry.reserved(envelope::ONLY_GROUP);
@@ -224,9 +222,6 @@ impl Shard {
             return self.ended_retained_calls.extend((!call.is_running()).then_some(queue_id));
         }
         self.buffer.settle(queue_id, settlement, now, &mut self.finished);
-        for (id, cause) in self.skips.take_deferred(queue_id) {
-            self.remove(queue_id, id, cause);
-        }
     }
 
     /// Notes that a call of `lane` has ended, and that Redis may have the lane's next messages.
@@ -291,8 +286,6 @@ impl Shard {
         self.buffer.start_over();
         self.finished.clear();
         self.tracked_ids.clear();
-        // Redis lists the skips that it has kept. A message that was found not pending may be read again.
-        self.skips = Skips::default();
         for call in self.retained_calls.values_mut() {
             call.discards_results = true;
         }
@@ -305,32 +298,31 @@ impl Shard {
         }
     }
 
-    /// Has skipped messages acknowledged, and returns those whose skip is new. One that is handed out is
-    /// acknowledged after its attempt. A retained one is ignored, so it has to be passed again.
-    pub(crate) fn skip(&mut self, ids: impl Iterator<Item = EntryId>, now: Duration) -> Vec<EntryId> {
-        self.skips.expire(now);
-        let mut new_skips = Vec::new();
-        for id in ids {
-            if self.is_retained(id) {
-                continue;
-            }
-            if self.skips.add(id, now) {
-                new_skips.push(id);
-            }
-            if let Some(queue_id) = self.buffer.queue_of(id) {
-                self.remove(queue_id, id, Cause::Skipped);
-            } else if self.tracked_ids.insert(id) {
+    /// Returns the oldest skipped messages that are neither in flight, parked nor running, and that probably
+    /// fit into `max_bytes`. They may not be pending.
+    pub(crate) fn unclaimed_skips(&self, max_bytes: usize) -> Vec<EntryId> {
+        let ids = self.buffer.skip_requests().keys().copied();
+        let unclaimed = ids.filter(|id| self.may_claim(*id) && self.buffer.queue_of_skipped(*id).is_none());
+        unclaimed.take((max_bytes / self.message_size).max(1)).collect()
+    }
+
+    /// Has skipped messages acknowledged. Any dead letters must be stored.
+    pub(crate) fn finish_skipped(&mut self, entries: &[Arc<Entry>]) {
+        for entry in entries {
+            let id = entry.position;
+            self.buffer.end_skip_request(id);
+            let removal = self.buffer.remove(self.buffer.queue_for(entry.key()), id);
+            if removal == Removal::Removed || (removal == Removal::Absent && self.tracked_ids.insert(id)) {
                 self.finished.push(id);
             }
         }
-        new_skips
     }
 
-    /// Has messages from [`Buffer::next_to_skip`] acknowledged.
-    pub(crate) fn finish_skipped(&mut self, queue_id: QueueId, ids: impl Iterator<Item = EntryId>) {
-        for id in ids {
-            self.remove(queue_id, id, Cause::Skipped);
-        }
+    /// Lets go of a skipped message that is no longer pending.
+    pub(crate) fn forget_skipped(&mut self, id: EntryId) {
+        let queue_id = self.buffer.queue_of_skipped(id);
+        self.buffer.end_skip_request(id);
+        self.forget(queue_id.map(|queue_id| (id, queue_id)));
     }
 
     /// Returns some of the messages that wait for a retry: the oldest, and other ones in each `round`.
@@ -343,28 +335,21 @@ impl Shard {
         oldest.iter().chain(page).copied().collect()
     }
 
-    /// Lets go of [retried messages](Self::retried_messages) that are no longer pending.
-    pub(crate) fn forget(&mut self, messages: BTreeMap<EntryId, QueueId>) {
+    /// Lets go of messages that are no longer pending, unless they are handed out.
+    ///
+    /// They are not acknowledged. If a failover has lost the delivery, Redis delivers them again, and an `XACK`
+    /// would drop them.
+    pub(crate) fn forget(&mut self, messages: impl IntoIterator<Item = (EntryId, QueueId)>) {
         for (id, queue_id) in messages {
-            self.remove(queue_id, id, Cause::NotPending);
-        }
-    }
-
-    /// Takes a message out of the buffer, now or when its attempt has ended.
-    fn remove(&mut self, queue_id: QueueId, id: EntryId, cause: Cause) {
-        match (self.buffer.remove(queue_id, id), cause) {
-            (Removal::Removed, Cause::Skipped) => self.finished.push(id),
-            // Do not acknowledge: if a failover lost the delivery, Redis delivers the message again, and
-            // an `XACK` would drop it.
-            (Removal::Removed, Cause::NotPending) => drop(self.tracked_ids.remove(&id)),
-            (Removal::HandedOut, _) => self.skips.defer(queue_id, id, cause),
-            (Removal::Absent, _) => {}
+            if self.buffer.remove(queue_id, id) == Removal::Removed {
+                self.tracked_ids.remove(&id);
+            }
         }
     }
 
     /// Returns whether the shard has a message that an operator could want to remove.
     pub(crate) fn has_unfinished(&self) -> bool {
-        !self.tracked_ids.is_empty() || !self.buffer.running_elsewhere().is_empty() || !self.skips.is_empty()
+        !self.tracked_ids.is_empty() || !self.buffer.running_elsewhere().is_empty()
     }
 
     /// Counts the failing keys, if there are any.

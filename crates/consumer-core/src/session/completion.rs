@@ -1,21 +1,15 @@
 //! Stores what must be in Redis before a message returns to its queue: its dead letter, or the end of an
 //! attempt that could otherwise be blamed for a crash.
-//!
-//! A lost reply or a crash can store a dead letter twice. A redrive that covers both copies publishes
-//! only one (protocol: "Dead letters").
 
 use std::sync::Arc;
 
 use super::context::Context;
-use crate::interface::notice::{Notice, Work};
+use super::dead_letters::{DeadLetterWrite, WriteProgress};
+use crate::interface::notice::Work;
 use crate::interface::request::{Answer, DeadLetter, Request};
 use crate::model::ids::{CallId, Task};
 use crate::schedule::Disposition;
 use crate::shared::attempt::{self, Attempt, DeadLetterResult, IMMEDIATELY, Next};
-
-/// A consumer stores about this many bytes of dead letters in a full Redis. That releases the key
-/// behind a bad message, but a handler that fails every message cannot copy the whole backlog.
-const MAX_OVERDRAFT_BYTES: usize = 4 << 20;
 
 /// A message whose attempt has ended, and that waits for Redis. So does its key.
 #[derive(Debug)]
@@ -25,13 +19,9 @@ pub(super) struct Completion {
 }
 
 /// The step whose answer is awaited. They follow each other in this order, and each can be left out.
-#[derive(Clone, Copy, Debug)]
+#[derive(Debug)]
 enum State {
-    /// While replicas are away, each resend would add another copy that they do not confirm.
-    CheckingReplicas,
-    AddingDeadLetter {
-        is_forced: bool,
-    },
+    DeadLettering(DeadLetterWrite),
     StoringEnd(Disposition),
 }
 
@@ -41,8 +31,14 @@ impl Completion {
         match next {
             Next::Settle(disposition) => Completion::store_end(context, attempt, disposition),
             Next::DeadLetter if context.may_process(attempt.id()) => {
-                context.send(Task::Completion(attempt.id()), Request::CheckReplicas(attempt.id()));
-                Some(Completion { attempt, state: State::CheckingReplicas })
+                let slot = &attempt.taken.slot;
+                let letter = DeadLetter {
+                    entry: Arc::clone(&slot.entry),
+                    deliveries: slot.attempts.count,
+                    error: attempt::last_error(slot),
+                };
+                let write = DeadLetterWrite::start(context, Task::Completion(attempt.id()), vec![letter]);
+                Some(Completion { attempt, state: State::DeadLettering(write) })
             }
             // The shard's next owner decides again.
             Next::DeadLetter => {
@@ -70,9 +66,7 @@ impl Completion {
         let id = self.attempt.id();
         let disposition = match self.state {
             State::StoringEnd(disposition) if !context.may_store_result(id) => disposition,
-            State::CheckingReplicas | State::AddingDeadLetter { .. } if !context.may_process(id) => {
-                IMMEDIATELY
-            }
+            State::DeadLettering(_) if !context.may_process(id) => IMMEDIATELY,
             _ => return Some(self),
         };
         context.abort(Task::Completion(id));
@@ -83,31 +77,26 @@ impl Completion {
     /// Returns `None` once the message is back in its queue.
     pub(super) fn on_answer(self, context: &mut Context<'_>, answer: Answer) -> Option<Self> {
         let Completion { mut attempt, state } = self;
-        let entry = Arc::clone(&attempt.taken.slot.entry);
-        let result = match (state, answer) {
-            (State::StoringEnd(disposition), answer) => {
+        let mut write = match state {
+            State::DeadLettering(write) => write,
+            State::StoringEnd(disposition) => {
                 if let Err(failure) = answer {
                     context.report_failure(Work::StoreAttempts, failure, false);
                 }
                 settle(context, attempt, disposition);
                 return None;
             }
-            (State::CheckingReplicas, Ok(_)) => return Some(add_dead_letter(context, attempt, false)),
-            (State::AddingDeadLetter { is_forced }, Ok(_)) => {
-                if !is_forced {
-                    context.consumer.dead_letter_overdraft = 0;
-                }
-                context.report(Notice::DeadLettered(entry));
-                DeadLetterResult::Stored
+        };
+        let mut overdraft = context.consumer.failure_overdraft;
+        let progress = write.on_answer(context, answer, &mut overdraft);
+        context.consumer.failure_overdraft = overdraft;
+        let result = match progress {
+            WriteProgress::Waiting => {
+                return Some(Completion { attempt, state: State::DeadLettering(write) });
             }
-            (State::AddingDeadLetter { is_forced: false }, Err(error))
-                if error.is_out_of_memory()
-                    && context.consumer.dead_letter_overdraft < MAX_OVERDRAFT_BYTES =>
-            {
-                context.consumer.dead_letter_overdraft += entry.size;
-                return Some(add_dead_letter(context, attempt, true));
-            }
-            (_, Err(failure)) => {
+            WriteProgress::Stored => DeadLetterResult::Stored,
+            WriteProgress::Failed(failure) => {
+                let entry = Arc::clone(&attempt.taken.slot.entry);
                 let is_refused = failure.code().is_some();
                 if context.may_process(entry.position) {
                     context.report_failure(Work::DeadLetter(entry), failure, false);
@@ -118,18 +107,6 @@ impl Completion {
         let disposition = attempt.end_dead_letter(result, &context.rules());
         Completion::store_end(context, attempt, disposition)
     }
-}
-
-fn add_dead_letter(context: &mut Context<'_>, attempt: Attempt, is_forced: bool) -> Completion {
-    let slot = &attempt.taken.slot;
-    let letter = DeadLetter {
-        entry: Arc::clone(&slot.entry),
-        deliveries: slot.attempts.count,
-        error: attempt::last_error(slot),
-    };
-    context
-        .send(Task::Completion(attempt.id()), Request::AddDeadLetters { letters: vec![letter], is_forced });
-    Completion { attempt, state: State::AddingDeadLetter { is_forced } }
 }
 
 /// Returns a message to its queue, and lets the next suspect start if it had the turn.

@@ -15,8 +15,9 @@
 //! | [`reader`], [`takeover`], [`sweep`], [`epochs`], [`retained`] | Fill the buffer |
 //! | [`skipper`] | Dead-letters or discards the messages that an operator has skipped |
 //! | [`fetcher`] | Loads parked messages again |
-//! | [`claim`] | Finds and claims pending messages for the reader and the fetcher |
+//! | [`claim`] | Finds and claims pending messages for the reader, the skipper and the fetcher |
 //! | [`completion`] | Stores a dead letter, or the end of a suspect's attempt |
+//! | [`dead_letters`] | Stores dead letters for the skipper and the completions |
 //! | [`acks`] | Acknowledges finished messages |
 //! | [`fence`] | Sends the requests that only the shard's owner may send |
 //! | [`context`], [`key_list`], [`failed_keys`], [`fence_entry`] | Hold the state that the tasks share |
@@ -25,6 +26,7 @@ mod acks;
 mod claim;
 mod completion;
 mod context;
+mod dead_letters;
 mod drain;
 mod epochs;
 mod failed_keys;
@@ -372,7 +374,13 @@ impl Tasks {
         }
         self.skipper.advance(context);
         self.fetcher.advance(context);
-        self.reader.advance(context);
+        if !self.skipper.excludes_reader() {
+            self.reader.advance(context);
+        }
+        // A reader that is blocked may not reach a skipped message for long.
+        if self.reader.is_waiting() {
+            self.skipper.start_unclaimed(context);
+        }
     }
 
     /// Returns whether an answer is awaited that changes the buffer.

@@ -177,6 +177,13 @@ impl Reader {
         matches!(self.state, State::Idle)
     }
 
+    /// Returns whether the shard is taken over, and no message is on its way to the buffer.
+    pub(super) fn is_waiting(&self) -> bool {
+        use State::{AwaitingMemory, AwaitingMessage, BackingOff, Idle};
+        self.has_taken_over
+            && matches!(self.state, Idle | BackingOff { .. } | AwaitingMemory { .. } | AwaitingMessage { .. })
+    }
+
     /// Returns whether the reader waits for its turn to load messages.
     pub(super) fn is_awaiting_memory(&self) -> bool {
         matches!(self.state, State::AwaitingMemory { .. })
@@ -420,8 +427,8 @@ impl Reader {
                 context.session.read_at = context.now;
                 self.retained.on_polled(context, records);
             }
-            (State::ReadingSkips, Ok(Reply::Requests { skipped, requests })) => {
-                skipper::apply_skips(context, skipped, &requests);
+            (State::ReadingSkips, Ok(Reply::Requests(requests))) => {
+                skipper::apply_skips(context, &requests);
                 // The scan has yet to reach the others, and claims them in their order.
                 let ended = self.retained.ended().filter(|id| *id <= self.known_up_to).collect();
                 self.send(context, Request::LookUpPending(ended), State::LookingUpEnded);

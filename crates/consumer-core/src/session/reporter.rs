@@ -1,4 +1,4 @@
-//! Reports a shard's blocked keys, and follows the skips and requests of operators (protocol: "Blocked keys").
+//! Reports a shard's blocked keys, and follows the requests of operators (protocol: "Blocked keys").
 //!
 //! Both go through the shard's fence, so they need no coordinator and survive a handoff. A shard
 //! without unfinished messages sends nothing.
@@ -108,8 +108,8 @@ impl Reporter {
                 context.update_shard(|shard| shard.forget(retried));
                 self.read_requests(context, reader, skipper);
             }
-            (State::ReadingRequests, Ok(Reply::Requests { skipped, requests })) => {
-                apply_skips(context, skipped, &requests);
+            (State::ReadingRequests, Ok(Reply::Requests(requests))) => {
+                apply_skips(context, &requests);
                 skipper.forget_ended(&requests);
                 self.retried = apply_retries(context, &requests);
                 self.requests = requests;
@@ -144,6 +144,8 @@ impl Reporter {
             KeyRequest::Retry { id, .. } => {
                 self.retried.contains(id) || (has_seen(*id) && shard.may_claim(*id))
             }
+            // Redis drops it once its message is not pending.
+            KeyRequest::Skip { .. } => false,
             KeyRequest::SkipBacklog(backlog) => {
                 has_seen(backlog.last_id)
                     && !shard.buffer.has_backlog(backlog)
@@ -230,7 +232,7 @@ fn apply_retries(context: &mut Context<'_>, requests: &[KeyRequest]) -> BTreeSet
         .iter()
         .filter_map(|request| match request {
             KeyRequest::Retry { id, attempts } => Some((*id, *attempts)),
-            KeyRequest::SkipBacklog(_) => None,
+            KeyRequest::Skip { .. } | KeyRequest::SkipBacklog(_) => None,
         })
         .collect();
     if retries.is_empty() {

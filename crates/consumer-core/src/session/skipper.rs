@@ -1,7 +1,7 @@
-//! Dead-letters or discards the backlog of a key on an operator's request (protocol: "Requests").
+//! Dead-letters or discards messages on an operator's request (protocol: "Requests").
 //!
-//! The buffer keeps such a key out of its lane, and the fetcher loads its messages as usual. The skipper
-//! takes the place of the handler, so it needs no free one.
+//! The buffer keeps such messages from the handlers, and the skipper takes their place, so it needs no free
+//! one. The fetcher loads a key's backlog as usual. A single message can be anywhere, so the skipper claims it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,65 +11,63 @@ use rsc_protocol::backoff::Backoff;
 use rsc_protocol::key_requests::{BacklogRequest, Disposal, KeyRequest};
 use rsc_protocol::monitoring::EntryId;
 
+use super::claim::Claim;
 use super::context::Context;
+use super::dead_letters::{DeadLetterWrite, WriteProgress};
 use crate::interface::error::RequestError;
 use crate::interface::notice::{Notice, Work};
 use crate::interface::request::{Answer, DeadLetter, Reply, Request};
 use crate::model::entry::Entry;
 use crate::model::ids::Task;
-use crate::schedule::{QueueId, Slot};
+use crate::schedule::Slot;
+use crate::shared::overdraft::Overdraft;
 
 /// The most bytes of messages in a batch, unless it has only one. Redis stores a batch with one script, and
 /// Lua cannot unpack the fields of a much larger message.
 const MAX_BATCH_BYTES: usize = 256 * 1_024;
-/// A full Redis gets no further batch once it has grown by this much.
-const HEADROOM_BYTES: u64 = 4 << 20;
 const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
 const MAX_BACKOFF: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub(super) struct Skipper {
     state: State,
+    /// The origin of the batch in progress.
+    source: Source,
     backoff: Backoff,
-    /// The memory that the dead letters' server used when it began to reject them, in bytes.
-    ///
-    /// Counting bytes would not do. The originals may be on another server, and Redis frees a trimmed
-    /// message only together with its neighbours.
-    baseline: Option<u64>,
-    /// The last message of each key that has left the buffer for the list of acknowledgements.
+    message_overdraft: Overdraft,
+    backlog_overdraft: Overdraft,
+    /// The last message of each backlog that has left the buffer for the list of acknowledgements.
     last_skipped: BTreeMap<Vec<u8>, EntryId>,
 }
 
+/// The step that the skipper is in. A batch stays in the buffer until its dead letters are stored.
 #[derive(Debug)]
 enum State {
     Idle,
-    BackingOff {
-        until: Duration,
-    },
-    /// While replicas are away, each resend would add more copies that they do not confirm.
-    CheckingReplicas(Batch),
-    Adding {
-        batch: Batch,
-        is_forced: bool,
-    },
-    /// Redis has rejected the batch with this error, because it is full.
-    Measuring(Batch, RequestError),
+    BackingOff { until: Duration },
+    LookingUp(Vec<EntryId>),
+    Claiming(Vec<EntryId>, Claim),
+    Writing(DeadLetterWrite),
 }
 
-/// The first messages of a key. They stay in its queue until their dead letters are stored.
-#[derive(Debug)]
-struct Batch {
-    queue_id: QueueId,
-    /// Never empty.
-    letters: Vec<DeadLetter>,
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Source {
+    /// The first messages of a key whose backlog is skipped.
+    Backlog,
+    /// Single messages in the buffer.
+    Buffered,
+    /// Single messages that the reader has not claimed.
+    Unclaimed,
 }
 
 impl Skipper {
     pub(super) fn new() -> Self {
         Skipper {
             state: State::Idle,
+            source: Source::Backlog,
             backoff: Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF),
-            baseline: None,
+            message_overdraft: Overdraft::default(),
+            backlog_overdraft: Overdraft::default(),
             last_skipped: BTreeMap::new(),
         }
     }
@@ -77,6 +75,11 @@ impl Skipper {
     /// Returns whether no dead letter may be on its way.
     pub(super) fn is_idle(&self) -> bool {
         matches!(self.state, State::Idle | State::BackingOff { .. })
+    }
+
+    /// Returns whether the reader has to wait, because it could claim a message of the batch in progress.
+    pub(super) fn excludes_reader(&self) -> bool {
+        !self.is_idle() && self.source == Source::Unclaimed
     }
 
     /// Discards the messages that are ready for that, and starts on the next dead letters.
@@ -90,21 +93,42 @@ impl Skipper {
             return;
         }
         // A discard must not wait for copies that a full Redis refuses, because it is the way out.
-        while let Some((queue_id, slots, _)) = context.shard().buffer.next_to_skip(is_discard, usize::MAX) {
+        while let Some((slots, _)) = context.shard().buffer.next_of_backlog(is_discard, usize::MAX) {
             let entries: Vec<_> = slots.into_iter().map(|slot| slot.entry).collect();
-            self.finish(context, queue_id, &entries);
+            self.finish_backlog(context, &entries);
         }
-        if matches!(self.state, State::Idle)
-            && let Some((queue_id, slots, Disposal::DeadLetter { requester })) =
-                context.shard().buffer.next_to_skip(|disposal| !is_discard(disposal), MAX_BATCH_BYTES)
+        if !matches!(self.state, State::Idle) {
+            return;
+        }
+        let buffer = &context.shard().buffer;
+        let messages = buffer.next_skipped(MAX_BATCH_BYTES);
+        if !messages.is_empty() {
+            let ids = messages.iter().map(|(id, _)| *id).collect();
+            self.source = Source::Buffered;
+            self.state = State::Claiming(ids, Claim::start(context, Task::Skipper, messages));
+        } else if let Some((slots, Disposal::DeadLetter { requester })) =
+            buffer.next_of_backlog(|disposal| !is_discard(disposal), MAX_BATCH_BYTES)
         {
-            let letters: Vec<_> = slots.iter().map(|slot| to_dead_letter(slot, &requester)).collect();
-            context.send(Task::Skipper, Request::CheckReplicas(slots[0].entry.position));
-            self.state = State::CheckingReplicas(Batch { queue_id, letters });
+            let letters = slots.iter().map(|slot| to_dead_letter(slot, &requester)).collect();
+            self.source = Source::Backlog;
+            self.state = State::Writing(DeadLetterWrite::start(context, Task::Skipper, letters));
         }
     }
 
-    /// Gives up the work in progress. Its messages stay in their queue.
+    /// Starts on the skipped messages that the buffer lacks. The reader must not be loading any.
+    pub(super) fn start_unclaimed(&mut self, context: &mut Context<'_>) {
+        if !matches!(self.state, State::Idle) || !context.has_lease() {
+            return;
+        }
+        let ids = context.shard().unclaimed_skips(MAX_BATCH_BYTES);
+        if !ids.is_empty() {
+            context.send(Task::Skipper, Request::LookUpPending(ids.clone()));
+            self.source = Source::Unclaimed;
+            self.state = State::LookingUp(ids);
+        }
+    }
+
+    /// Gives up the work in progress. Its messages stay in their queues.
     pub(super) fn abort(&mut self, context: &mut Context<'_>) {
         context.abort(Task::Skipper);
         self.state = State::Idle;
@@ -112,54 +136,81 @@ impl Skipper {
 
     pub(super) fn on_answer(&mut self, context: &mut Context<'_>, answer: Answer) {
         match (std::mem::replace(&mut self.state, State::Idle), answer) {
-            (State::CheckingReplicas(batch), Ok(_)) => self.add(context, batch, false),
-            (State::Adding { batch, is_forced }, Ok(_)) => self.on_added(context, &batch, is_forced),
-            (State::Adding { batch, is_forced: false }, Err(error)) if error.is_out_of_memory() => {
-                context.send(Task::Skipper, Request::ReadDeadLetterMemory);
-                self.state = State::Measuring(batch, error);
+            (State::Writing(write), answer) => self.on_write_answer(context, write, answer),
+            (State::LookingUp(ids), Ok(Reply::Pending(rows))) if rows.is_empty() => {
+                self.on_claimed(context, &ids, Vec::new());
             }
-            (State::Measuring(batch, _), Ok(Reply::UsedMemory(used)))
-                if used < self.baseline.unwrap_or(used).saturating_add(HEADROOM_BYTES) =>
-            {
-                self.baseline.get_or_insert(used);
-                self.add(context, batch, true);
+            (State::LookingUp(ids), Ok(Reply::Pending(rows))) => {
+                self.state = State::Claiming(ids, Claim::of_rows(context, Task::Skipper, &rows));
             }
-            (State::CheckingReplicas(batch) | State::Adding { batch, .. }, Err(failure))
-            | (State::Measuring(batch, failure), _) => {
-                if self.backoff.retries() == 0 {
-                    context.report_failure(
-                        Work::DeadLetter(Arc::clone(&batch.letters[0].entry)),
-                        failure,
-                        false,
-                    );
+            (State::Claiming(ids, mut claim), Ok(reply)) => match claim.on_reply(context, reply) {
+                Ok(Some(slots)) => self.on_claimed(context, &ids, slots),
+                Ok(None) => self.state = State::Claiming(ids, claim),
+                Err(failure) => self.back_off(context, Work::Fetch, failure),
+            },
+            (_, answer) => {
+                self.back_off(context, Work::Fetch, answer.err().unwrap_or_else(RequestError::wrong_reply));
+            }
+        }
+    }
+
+    /// Dead-letters those of the messages `ids` that are still pending and exist, and forgets the others.
+    fn on_claimed(&mut self, context: &mut Context<'_>, ids: &[EntryId], slots: Vec<Slot>) {
+        let claimed: BTreeSet<EntryId> = slots.iter().map(|slot| slot.entry.position).collect();
+        for id in ids.iter().filter(|id| !claimed.contains(id)) {
+            context.update_shard(|shard| shard.forget_skipped(*id));
+        }
+        let buffer = &context.shard().buffer;
+        let mut letters = Vec::new();
+        let mut bytes = 0;
+        for mut slot in slots {
+            // A discard may have taken the message meanwhile.
+            let Some(requester) = buffer.skip_requests().get(&slot.entry.position) else { continue };
+            // The size of an unclaimed message was only an estimate.
+            bytes += slot.entry.size;
+            if bytes > MAX_BATCH_BYTES && !letters.is_empty() {
+                break;
+            }
+            let row = context.session.key_list.row_of(&slot.entry);
+            context.rules().inherit_attempts(&mut slot, row);
+            slot.failure = buffer.failure_of_skipped(slot.entry.position).or(slot.failure);
+            letters.push(to_dead_letter(&slot, requester));
+        }
+        if !letters.is_empty() {
+            self.state = State::Writing(DeadLetterWrite::start(context, Task::Skipper, letters));
+        }
+    }
+
+    fn on_write_answer(&mut self, context: &mut Context<'_>, mut write: DeadLetterWrite, answer: Answer) {
+        let overdraft = match self.source {
+            Source::Backlog => &mut self.backlog_overdraft,
+            Source::Buffered | Source::Unclaimed => &mut self.message_overdraft,
+        };
+        match write.on_answer(context, answer, overdraft) {
+            WriteProgress::Waiting => self.state = State::Writing(write),
+            WriteProgress::Stored => {
+                self.backoff.reset();
+                match self.source {
+                    Source::Backlog => self.finish_backlog(context, &write.entries()),
+                    Source::Buffered | Source::Unclaimed => finish_messages(context, &write.entries()),
                 }
-                self.state = State::BackingOff { until: context.now + self.backoff.next_delay() };
             }
-            (State::Idle | State::BackingOff { .. }, _) => {}
+            WriteProgress::Failed(failure) => {
+                self.back_off(context, Work::DeadLetter(write.entries().swap_remove(0)), failure);
+            }
         }
     }
 
-    fn add(&mut self, context: &mut Context<'_>, batch: Batch, is_forced: bool) {
-        context.send(Task::Skipper, Request::AddDeadLetters { letters: batch.letters.clone(), is_forced });
-        self.state = State::Adding { batch, is_forced };
-    }
-
-    fn on_added(&mut self, context: &mut Context<'_>, batch: &Batch, is_forced: bool) {
-        self.backoff.reset();
-        let entries: Vec<_> = batch.letters.iter().map(|letter| Arc::clone(&letter.entry)).collect();
-        if !is_forced {
-            self.baseline = None;
+    fn back_off(&mut self, context: &mut Context<'_>, work: Work, failure: RequestError) {
+        if self.backoff.retries() == 0 {
+            context.report_failure(work, failure, false);
         }
-        self.finish(context, batch.queue_id, &entries);
-        for entry in entries {
-            context.report(Notice::DeadLettered(entry));
-        }
+        self.state = State::BackingOff { until: context.now + self.backoff.next_delay() };
     }
 
     /// Has consecutive messages of one key acknowledged.
-    fn finish(&mut self, context: &mut Context<'_>, queue_id: QueueId, entries: &[Arc<Entry>]) {
-        context
-            .update_shard(|shard| shard.finish_skipped(queue_id, entries.iter().map(|entry| entry.position)));
+    fn finish_backlog(&mut self, context: &mut Context<'_>, entries: &[Arc<Entry>]) {
+        context.update_shard(|shard| shard.finish_skipped(entries));
         if let Some(last) = entries.last()
             && let Some(key) = last.key()
             && self.last_skipped.insert(key.to_vec(), last.position).is_none()
@@ -178,25 +229,42 @@ impl Skipper {
         let keys: BTreeSet<&Vec<u8>> = backlog_requests(requests).map(|request| &request.key).collect();
         self.last_skipped.retain(|key, _| keys.contains(key));
         if keys.is_empty() {
-            self.baseline = None;
+            self.backlog_overdraft = Overdraft::default();
+        }
+        if message_requests(requests).next().is_none() {
+            self.message_overdraft = Overdraft::default();
         }
     }
 }
 
-/// Keeps the messages from the handlers that a [`Request::ReadRequests`] has found skipped, singly or with
-/// their key's backlog.
-pub(super) fn apply_skips(context: &mut Context<'_>, skipped: Vec<EntryId>, requests: &[KeyRequest]) {
+/// Keeps the messages from the handlers that `requests` skip, singly or with their key's backlog.
+pub(super) fn apply_skips(context: &mut Context<'_>, requests: &[KeyRequest]) {
     let now = context.now;
-    for id in context.update_shard(|shard| shard.skip(skipped.into_iter(), now)) {
-        context.report(Notice::Skipped(id));
-    }
-    context.update_shard(|shard| shard.buffer.set_backlog_requests(backlog_requests(requests), now));
+    context.update_shard(|shard| {
+        shard.buffer.set_skip_requests(message_requests(requests).collect(), now);
+        shard.buffer.set_backlog_requests(backlog_requests(requests), now);
+    });
 }
 
-pub(super) fn backlog_requests(requests: &[KeyRequest]) -> impl Iterator<Item = &BacklogRequest> + Clone {
+fn finish_messages(context: &mut Context<'_>, entries: &[Arc<Entry>]) {
+    context.update_shard(|shard| shard.finish_skipped(entries));
+    for entry in entries {
+        context.report(Notice::Skipped(entry.position));
+    }
+}
+
+/// Returns each message that is skipped singly, with its requester.
+fn message_requests(requests: &[KeyRequest]) -> impl Iterator<Item = (EntryId, String)> {
+    requests.iter().filter_map(|request| match request {
+        KeyRequest::Skip { id, requester } => Some((*id, requester.clone())),
+        KeyRequest::Retry { .. } | KeyRequest::SkipBacklog(_) => None,
+    })
+}
+
+fn backlog_requests(requests: &[KeyRequest]) -> impl Iterator<Item = &BacklogRequest> + Clone {
     requests.iter().filter_map(|request| match request {
         KeyRequest::SkipBacklog(backlog) => Some(backlog),
-        KeyRequest::Retry { .. } => None,
+        KeyRequest::Retry { .. } | KeyRequest::Skip { .. } => None,
     })
 }
 

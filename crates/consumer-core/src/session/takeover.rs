@@ -16,12 +16,11 @@ pub(super) enum Takeover {
     CheckingPermissions,
     /// From then on, the fence rejects the acknowledgements of former owners.
     NamingOwner,
-    /// A skipped message must not crash another owner. After the first read, a skip from before a seek
-    /// would also match a replayed message.
+    /// A skipped message must not crash another owner.
     ReadingRequests,
     /// The list has the errors of the messages that are about to be claimed.
     ReadingKeyList,
-    /// The report tells the coordinator that the owner follows skips and requests.
+    /// The report tells the coordinator that the owner follows requests.
     StoringReport,
 }
 
@@ -51,8 +50,8 @@ impl Takeover {
                 context.send(Task::Reader, Request::ReadRequests { ended: Vec::new() });
                 Ok(Some(Takeover::ReadingRequests))
             }
-            (Takeover::ReadingRequests, Ok(Reply::Requests { skipped, requests })) => {
-                skipper::apply_skips(context, skipped, &requests);
+            (Takeover::ReadingRequests, Ok(Reply::Requests(requests))) => {
+                skipper::apply_skips(context, &requests);
                 context.send(Task::Reader, Request::ReadKeyList);
                 Ok(Some(Takeover::ReadingKeyList))
             }

@@ -7,6 +7,7 @@
 //! | [`process`] | What the consumers of one process may do beside each other |
 //! | [`evidence`] | Whether a message or its process is to blame for a crash |
 //! | [`budget`] | When there is memory to read a message |
+//! | [`overdraft`] | When a full Redis gets further dead letters |
 //! | [`saturation`] | When to log and report that every handler is taken |
 //! | [`idle`] | When a shard without unfinished messages is read, although nothing has arrived |
 
@@ -14,6 +15,7 @@ pub(crate) mod attempt;
 pub(crate) mod budget;
 pub(crate) mod evidence;
 pub(crate) mod idle;
+pub(crate) mod overdraft;
 pub(crate) mod process;
 pub(crate) mod saturation;
 pub(crate) mod step;

@@ -9,6 +9,7 @@ use rsc_protocol::backoff::Jitter;
 use super::attempt::Rules;
 use super::budget::{Budget, Demand};
 use super::idle::IdleChecks;
+use super::overdraft::Overdraft;
 use super::process::Process;
 use super::saturation::Saturation;
 use crate::interface::action::Action;
@@ -46,8 +47,8 @@ pub(crate) struct Shared {
     pub(crate) terminated_at: Option<Duration>,
     /// How each shard has last ended since the consumer was [closed](Self::is_closed).
     pub(crate) stop_outcomes: BTreeMap<u32, SessionEnd>,
-    /// The bytes of the dead letters sent past `maxmemory` since Redis last had room for one.
-    pub(crate) dead_letter_overdraft: usize,
+    /// The overdraft of the dead letters that follow failures.
+    pub(crate) failure_overdraft: Overdraft,
     pub(crate) has_reported_keyless: bool,
     /// The group's overdue calls, as of the [`Process::overdue_version`] beside them.
     pub(crate) overdue: Arc<OverdueKeys>,
@@ -76,7 +77,7 @@ impl Shared {
             is_stop_requested: false,
             terminated_at: None,
             stop_outcomes: BTreeMap::new(),
-            dead_letter_overdraft: 0,
+            failure_overdraft: Overdraft::default(),
             has_reported_keyless: false,
             overdue: Arc::default(),
             overdue_version: 0,

@@ -37,7 +37,7 @@ struct Fixture {
     stored: BTreeMap<u64, String>,
     /// The numbers of the messages in each batch of dead letters.
     dead_letters: Vec<Vec<u64>>,
-    /// The memory of a Redis that is full. Each batch of dead letters adds 1 MiB.
+    /// The memory of a Redis that is full. Each message then has 1 MiB, and each batch of dead letters adds that.
     full_at: Option<u64>,
     acknowledged: Vec<u64>,
     requests: Vec<KeyRequest>,
@@ -267,8 +267,11 @@ impl Fixture {
             }
             Request::ReadRequests { ended } => {
                 self.request_reads.push(session);
-                self.requests.retain(|request| !ended.contains(request));
-                Reply::Requests { skipped: Vec::new(), requests: self.requests.clone() }
+                self.requests.retain(|request| match request {
+                    KeyRequest::Skip { id, .. } => !self.acknowledged.contains(&id.milliseconds),
+                    _ => !ended.contains(request),
+                });
+                Reply::Requests(self.requests.clone())
             }
             Request::ReadKeyList => Reply::KeyList(self.key_list.clone()),
             Request::ReadCursor => Reply::Cursor(Some(EntryId::MIN)),
@@ -279,7 +282,11 @@ impl Fixture {
     fn entry(&self, number: usize) -> Entry {
         let key = (envelope::KEY.into(), self.keys[number - 1].to_string().into_bytes());
         let id = EntryId { milliseconds: number as u64, sequence: 0 };
-        Entry::new(id.to_string(), id, vec![key])
+        let mut entry = Entry::new(id.to_string(), id, vec![key]);
+        if self.full_at.is_some() {
+            entry.size = 1 << 20;
+        }
+        entry
     }
 }
 

@@ -13,6 +13,10 @@ fn copy() -> Disposal {
     Disposal::DeadLetter { requester: "test".to_owned() }
 }
 
+fn skip_of(number: u64) -> KeyRequest {
+    KeyRequest::Skip { id: id(number), requester: "test".to_owned() }
+}
+
 impl World {
     /// Stores a request, and waits until the consumer has followed and dropped it, if it can.
     fn request(&mut self, consumer: usize, request: KeyRequest) {
@@ -25,6 +29,10 @@ impl World {
             consumer,
             KeyRequest::SkipBacklog(BacklogRequest { key: key.into(), last_id: id(last), disposal }),
         );
+    }
+
+    fn skip(&mut self, consumer: usize, number: u64) {
+        self.request(consumer, skip_of(number));
     }
 
     /// Lets the next message fail until its delay is 30 s.
@@ -131,6 +139,64 @@ fn retry_ends_the_delay_of_a_declined_message_once() {
 }
 
 #[test]
+fn message_is_skipped_wherever_it_waits_and_without_a_handler() {
+    let mut world = World::default();
+    let consumer = world.start("aaa");
+    world.fail_for_long(consumer);
+    // A later message does not end the delay of the first one.
+    world.skip(consumer, 2);
+    assert_eq!(world.take(consumer, CallKind::Pull), None);
+    world.skip(consumer, 1);
+
+    let fixture = &world.consumers[&consumer];
+    assert_eq!((fixture.dead_letters.concat(), &fixture.acknowledged), (vec![2, 1], &vec![2, 1]));
+    assert_eq!(fixture.requests, []);
+    assert!(world.take(consumer, CallKind::Pull).is_some());
+}
+
+#[test]
+fn skip_waits_for_a_running_call_and_keeps_no_copy_if_that_succeeds() {
+    let failed = Outcome::Failed { error: "failed".into(), kind: FailureKind::Error };
+    for (outcome, dead_letters) in [(Outcome::Handled, 0), (failed, 1)] {
+        let mut world = World::default();
+        let consumer = world.start("a");
+        let running = world.take(consumer, CallKind::Handler).unwrap();
+        world.skip(consumer, 1);
+        assert!(world.consumers[&consumer].dead_letters.is_empty());
+
+        world.end(consumer, running, &outcome);
+        world.wait(consumer, 3 * SECOND);
+        let fixture = &world.consumers[&consumer];
+        assert_eq!((fixture.dead_letters.len(), &fixture.acknowledged), (dead_letters, &vec![1]));
+    }
+}
+
+#[test]
+fn message_is_skipped_although_the_reader_cannot_reach_it() {
+    let row = |number| PendingEntry { id: id(number), consumer: "old:waiting".to_owned(), idle: 0, count: 0 };
+    let pending = (1..=1_000).map(row).collect();
+    let mut world = World { order: Order::Shard, pending, ..World::default() };
+    let consumer = world.start(&"a".repeat(1_000));
+    assert!(world.consumers[&consumer].pending.iter().any(|row| row.id == id(1_000)));
+    world.skip(consumer, 1_000);
+    let fixture = &world.consumers[&consumer];
+    assert_eq!((fixture.dead_letters.concat(), &fixture.acknowledged), (vec![1_000], &vec![1_000]));
+}
+
+#[test]
+fn thousand_messages_are_skipped_in_a_few_batches() {
+    let mut world = World::default();
+    let consumer = world.start(&"ab".repeat(501));
+    world.fail(consumer);
+    world.fail(consumer);
+    world.consumers.get_mut(&consumer).unwrap().requests.extend((3..=1_001).map(skip_of));
+    world.skip(consumer, 1_002);
+    let fixture = &world.consumers[&consumer];
+    assert_eq!(fixture.acknowledged.len(), 1_000);
+    assert!(fixture.dead_letters.len() < 10, "{}", fixture.dead_letters.len());
+}
+
+#[test]
 fn backlog_is_skipped_in_order_and_in_batches_without_a_handler() {
     let mut world = World::default();
     let consumer = world.start(&format!("{}ba", "a".repeat(1_000)));
@@ -195,11 +261,13 @@ fn copies_wait_once_a_full_redis_has_grown_and_a_discard_replaces_them() {
     world.wait(consumer, 60 * SECOND);
     assert_eq!(world.consumers[&consumer].dead_letters.len(), 6);
 
+    // The backlog has not used up the room for a single message.
+    world.skip(consumer, 2_000);
     world.skip_backlog(consumer, "a", 2_000, Disposal::Discard);
     let fixture = &world.consumers[&consumer];
     assert_eq!(
         (fixture.dead_letters.len(), fixture.acknowledged.len(), fixture.requests.len()),
-        (6, 2_000, 0)
+        (7, 2_000, 0)
     );
 }
 

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use rsc_actors::error::{CoordinatorError, InDoubt, Result};
 use rsc_group_core::{Group, ShardSet};
+use rsc_protocol::GroupKey;
 use rsc_protocol::key_operations::SkippedBacklog;
 use rsc_protocol::key_requests::{BacklogRequest, Disposal, KeyRequest, MAX_REQUESTS_BYTES};
 use rsc_protocol::keys::{dead_letter_key, shard_key};
@@ -15,13 +16,11 @@ use rsc_protocol::monitoring::{EntryId, FieldText};
 use rsc_protocol::pending::{KeyState, SkipLimit, SkipRequest, SkipResponse};
 use rsc_protocol::search::MessageRef;
 use rsc_protocol::selection::Selection;
-use rsc_protocol::{ErrorCode, GroupKey};
 use rsc_store::ShardView;
 use tokio::time::Instant;
 
-use super::requests::for_each_shard;
-use super::scan::{Budget, Scan};
-use super::skip::{MAX_REQUESTER_CHARS, MAX_WAIT, POLL_INTERVAL};
+use super::requests::{MAX_REQUESTER_CHARS, MAX_WAIT, POLL_INTERVAL, for_each_shard, list_full};
+use super::scan::newest_id;
 use super::stream::failed;
 use super::{DataOperations, selection};
 use crate::admin::validate::require_reason;
@@ -93,13 +92,12 @@ impl BacklogSkip {
     async fn run(&self, limit: Option<&BTreeSet<MessageRef>>, dry_run: bool) -> Result<SkipResponse> {
         let storage = &self.data.storage;
         let messages = storage.messages()?;
-        let group = self.data.load_group_for_requests(&self.group).await?;
+        let group = self.data.load_group_for_requests(&self.group, None).await?;
         let last_ids = self.last_ids(&group, limit).await?;
         let dead_letter_key = dead_letter_key(&self.group);
         if self.disposal != Disposal::Discard {
             // Fails if the key has another type.
-            let mut scan = Scan::new(storage, &dead_letter_key, EntryId::MIN, EntryId::MIN);
-            scan.next_page(&mut Budget::lasting(MAX_WAIT)).await?;
+            newest_id(storage, &dead_letter_key).await?;
         }
         let status = key_status::read(storage, messages, &group, &self.key).await;
         let status = status.map_err(failed("read blocked keys", self.group.stream_prefix()))?;
@@ -197,9 +195,7 @@ impl BacklogSkip {
         if full.is_empty() {
             return Ok(());
         }
-        let message = format!("too many requests wait for an owner in {}", full.describe());
-        let error = CoordinatorError::new(ErrorCode::SkipListFull, message);
-        Err(error.with_hint("resume the shards, or start a consumer").with_in_doubt(InDoubt::KeyRequest))
+        Err(list_full(&full).with_in_doubt(InDoubt::KeyRequest))
     }
 
     /// Waits a few seconds for the shards that have an owner. Returns the shards whose request has not ended.
@@ -214,7 +210,7 @@ impl BacklogSkip {
         loop {
             unfinished = for_each_shard(&self.data, unfinished, check).await?.into_iter().flatten().collect();
             let is_in_progress = unfinished.iter().any(|shard| owners.contains_key(shard));
-            if !is_in_progress || Instant::now() >= deadline || self.data.runtime.shutdown.is_terminating() {
+            if !is_in_progress || self.data.must_stop(deadline) {
                 return Ok(unfinished);
             }
             tokio::time::sleep(POLL_INTERVAL).await;

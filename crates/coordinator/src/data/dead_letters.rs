@@ -21,6 +21,7 @@ use rsc_store::{
 };
 use tokio::time::Instant;
 
+use super::scan::newest_id;
 use super::selection::{self, ErrorCounts, matches_error, matches_key};
 use super::stream::{failed, too_large_to_copy};
 use super::{DataOperations, pending};
@@ -254,9 +255,7 @@ impl Queue {
         last_id: Option<EntryId>,
     ) -> Result<DeadLetterChange> {
         // Fix the end first, so that messages that fail again are not redriven again.
-        let newest =
-            MessageRange { lowest: EntryId::MIN, highest: EntryId::MAX, newest_first: true, limit: 1 };
-        let end = self.read(newest, None).await?.messages.first().map_or(EntryId::MIN, |message| message.id);
+        let end = newest_id(&self.data.storage, &self.key).await?;
         let end = last_id.map_or(end, |last_id| last_id.min(end));
         Ok(DeadLetterChange {
             consumer_group: self.group.consumer_group().to_owned(),

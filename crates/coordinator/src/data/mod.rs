@@ -38,12 +38,11 @@ use rsc_actors::Actors;
 use rsc_actors::runtime::Runtime;
 use rsc_actors::storage::Storage;
 use rsc_actors::storage::catalog::Catalog;
-use tokio::sync::{Mutex, Notify};
+use tokio::sync::Notify;
 
 pub use self::dead_letter_list::DeadLetterQuery;
 use self::headroom::Headroom;
 use self::retention_holders::HeldRetention;
-pub use self::skip::SkipResult;
 use self::trim_pass::TrimProgress;
 use crate::admin::task::AdminTasks;
 use crate::query::routing::Routing;
@@ -66,6 +65,4 @@ pub struct DataOperations {
     pub(crate) held: HeldRetention,
     pub(crate) trim_progress: TrimProgress,
     pub(crate) headroom: Headroom,
-    /// Held while a skip has a whole message in memory.
-    pub(crate) skip_copy: Mutex<()>,
 }

@@ -4,15 +4,15 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use rsc_actors::error::{CoordinatorError, InDoubt, Result};
-use rsc_group_core::Group;
-use rsc_protocol::key_requests::KeyRequest;
+use rsc_group_core::{Group, ShardSet};
+use rsc_protocol::key_requests::{KeyRequest, MAX_REQUESTS_BYTES};
 use rsc_protocol::keys::shard_key;
+use rsc_protocol::pending::ShardReport;
 use rsc_protocol::{ErrorCode, GroupKey};
 use rsc_store::KeyView;
 use tokio::time::Instant;
 
 use super::DataOperations;
-use super::skip::POLL_INTERVAL;
 use super::stream::failed;
 use crate::stream::groups::load_group;
 
@@ -20,6 +20,42 @@ use crate::stream::groups::load_group;
 const MAX_IN_FLIGHT: usize = 16;
 /// How long a request waits for the first report of an owner that has just been granted a shard.
 const FIRST_REPORT_WAIT: Duration = Duration::from_secs(3);
+/// How long a request waits for acknowledgements. An owner reads its requests once per second.
+pub(super) const MAX_WAIT: Duration = Duration::from_secs(4);
+/// How long a request waits for an owner to make room in its list.
+const MAX_STALL: Duration = Duration::from_secs(15);
+/// How long a request about many messages may take.
+pub(super) const MAX_DURATION: Duration = Duration::from_secs(45);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Leaves room for the last error in the 1,024 characters of `rsc-error`.
+pub(super) const MAX_REQUESTER_CHARS: usize = 200;
+/// The number of messages that one script checks or stores.
+pub(super) const BATCH_SIZE: usize = 1_000;
+/// Requests about single messages must leave room for one to skip a backlog.
+const MAX_LIST_BYTES: usize = MAX_REQUESTS_BYTES / 4 * 3;
+
+/// The requests about single messages of one shard.
+pub(super) struct ShardRequests {
+    pub(super) shard: u32,
+    /// False also while the owner drains the shard.
+    pub(super) has_owner: bool,
+    pub(super) requests: Vec<KeyRequest>,
+    /// How many of the requests, from the first one on, have been stored.
+    pub(super) stored: usize,
+}
+
+/// Returns whether `report` is the promise of `owner` to follow requests.
+pub(super) fn follows_requests(group: &Group, owner: &str, report: Option<&ShardReport>) -> bool {
+    report
+        .is_some_and(|report| report.is_from(owner, group.instance_id_of(owner)) && report.key_list.is_some())
+}
+
+/// Returns the error for shards whose lists have taken no request.
+pub(super) fn list_full(shards: &ShardSet) -> CoordinatorError {
+    let message = format!("too many requests wait for an owner in {}", shards.describe());
+    CoordinatorError::new(ErrorCode::SkipListFull, message)
+        .with_hint("resume the shards, or start a consumer")
+}
 
 /// Runs `work` for several shards at a time, and returns the results in their order.
 pub(super) async fn for_each_shard<T, Work: Future<Output = Result<T>>>(
@@ -31,15 +67,21 @@ pub(super) async fn for_each_shard<T, Work: Future<Output = Result<T>>>(
 }
 
 impl DataOperations {
-    /// Loads a group whose owners have all promised to follow requests.
+    /// Loads a group whose owners have all promised to follow requests, or `only` those of some shards.
     ///
     /// # Errors
     /// Same as [`load_group`], plus `SKIP_NOT_SUPPORTED`.
-    pub(super) async fn load_group_for_requests(&self, key: &GroupKey) -> Result<Group> {
+    pub(super) async fn load_group_for_requests(
+        &self,
+        key: &GroupKey,
+        only: Option<&ShardSet>,
+    ) -> Result<Group> {
         let deadline = Instant::now() + FIRST_REPORT_WAIT;
         loop {
             let group = load_group(&self.catalog, key).await?;
-            let Some(refusal) = self.find_unsupported_owner(&group).await? else { return Ok(group) };
+            let is_checked = |shard: &u32| only.is_none_or(|only| only.contains(*shard));
+            let shards = group.owners().into_keys().filter(is_checked).collect();
+            let Some(refusal) = self.find_unsupported_owner(&group, shards).await? else { return Ok(group) };
             if Instant::now() >= deadline {
                 return Err(refusal);
             }
@@ -47,28 +89,80 @@ impl DataOperations {
         }
     }
 
-    async fn find_unsupported_owner(&self, group: &Group) -> Result<Option<CoordinatorError>> {
+    async fn find_unsupported_owner(
+        &self,
+        group: &Group,
+        shards: Vec<u32>,
+    ) -> Result<Option<CoordinatorError>> {
         let owners = &group.owners();
         let check = |shard: u32| async move {
             let Some(&owner) = owners.get(&shard) else { return Ok(None) };
             // Only the report is needed, so any key will do.
             let report = self.read_key_view(&group.key, shard, b"").await?.report;
-            let report = report.filter(|report| report.is_from(owner, group.instance_id_of(owner)));
-            if report.is_some_and(|report| report.key_list.is_some()) {
+            if follows_requests(group, owner, report.as_ref()) {
                 return Ok(None);
             }
             let message = format!("member {owner:?} has not promised to follow requests in shard {shard}");
-            let hint =
-                "if it has just started, try again; otherwise its client does not support this operation";
+            let hint = "if it has just started, try again; otherwise its client can neither retry nor skip on \
+                        request, so remove a message with XACK, which keeps no copy";
             Ok(Some(CoordinatorError::new(ErrorCode::SkipNotSupported, message).with_hint(hint)))
         };
-        let refusals = for_each_shard(self, group.read_set().iter().collect(), check).await?;
+        let refusals = for_each_shard(self, shards, check).await?;
         Ok(refusals.into_iter().flatten().next())
     }
 
     pub(super) async fn read_key_view(&self, group: &GroupKey, shard: u32, key: &[u8]) -> Result<KeyView> {
         let view = self.storage.messages()?.key_view(group, shard, key).await;
         view.map_err(failed("read blocked keys", &shard_key(group.stream_prefix(), shard)))
+    }
+
+    /// Fills the lists of all shards until every request is stored, or no owner makes room any more.
+    ///
+    /// A shard's list is short, so this works in rounds, and continues as the owners empty the lists.
+    pub(super) async fn store_requests(
+        &self,
+        group: &GroupKey,
+        shards: &mut [ShardRequests],
+        deadline: Instant,
+    ) -> Result<()> {
+        let mut progress_at = Instant::now();
+        loop {
+            let mut has_progress = false;
+            let mut batches = Vec::new();
+            for shard in shards.iter() {
+                batches.push(self.store_next_batch(group, shard));
+            }
+            let concurrency = self.storage.concurrency(MAX_IN_FLIGHT);
+            let counts: Vec<usize> = stream::iter(batches).buffered(concurrency).try_collect().await?;
+            for (shard, added) in shards.iter_mut().zip(counts) {
+                shard.stored += added;
+                has_progress |= added > 0;
+            }
+            if self.must_stop(deadline) {
+                return Ok(());
+            }
+            if has_progress {
+                progress_at = Instant::now();
+                continue;
+            }
+            let awaits_room =
+                shards.iter().any(|shard| shard.has_owner && shard.stored < shard.requests.len());
+            if !awaits_room || progress_at.elapsed() >= MAX_STALL {
+                return Ok(());
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Returns how many of the batch the shard's list has taken.
+    async fn store_next_batch(&self, group: &GroupKey, shard: &ShardRequests) -> Result<usize> {
+        let Some(batch) = shard.requests[shard.stored..].chunks(BATCH_SIZE).next() else { return Ok(0) };
+        self.add_requests(group, shard.shard, batch, MAX_LIST_BYTES).await
+    }
+
+    /// Returns whether a request has to answer with what it has done so far.
+    pub(super) fn must_stop(&self, deadline: Instant) -> bool {
+        Instant::now() >= deadline || self.runtime.shutdown.is_terminating()
     }
 
     /// Stores `requests` while the shard's list stays within `max_bytes`, and returns how many it has taken.

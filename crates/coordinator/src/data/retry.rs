@@ -1,9 +1,8 @@
 //! Asks the owners to retry blocked messages now (protocol: "Retry").
 //!
-//! A shard's list of requests is short, so a request works in rounds: it fills the lists, and continues as
-//! the owners empty them. It takes no mutex, changes no metadata and reads no message.
+//! A retry takes no mutex, changes no metadata and reads no message.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -11,7 +10,7 @@ use rsc_actors::error::{CoordinatorError, InDoubt, Result};
 use rsc_group_core::{Group, ShardSet};
 use rsc_protocol::GroupKey;
 use rsc_protocol::key_operations::{RetryRequest, RetryResponse};
-use rsc_protocol::key_requests::{KeyRequest, MAX_REQUESTS_BYTES};
+use rsc_protocol::key_requests::KeyRequest;
 use rsc_protocol::monitoring::{EntryId, FieldText};
 use rsc_protocol::pending::{KeyReport, KeyState, SkipLimit};
 use rsc_protocol::search::MessageRef;
@@ -20,8 +19,8 @@ use tokio::time::Instant;
 
 use super::DataOperations;
 use super::blocked::{Blocked, Unexamined};
+use super::requests::{BATCH_SIZE, MAX_DURATION, ShardRequests};
 use super::selection::{self, ErrorCounts, matches_error, matches_key};
-use super::skip::{MAX_DURATION, MAX_STALL, POLL_INTERVAL};
 use super::skip_targets::read_pending;
 use crate::admin::validate::check_request;
 use crate::metrics;
@@ -31,12 +30,8 @@ use crate::query::key_status;
 const MAX_TARGETS: usize = 100_000;
 /// The most messages whose `confirmWith` is sure to fit into the body of a request.
 const MAX_CONFIRMED: usize = 15_000;
-/// The number of messages that one script checks or stores.
-const BATCH_SIZE: usize = 1_000;
 /// The number of shards that are worked on at a time, if Redis is nearby. Each can have a long list of keys.
 const CONCURRENT_SHARDS: usize = 8;
-/// Retries that wait for an owner must leave room for a request to skip a backlog.
-const MAX_LIST_BYTES: usize = MAX_REQUESTS_BYTES / 4 * 3;
 
 /// One request to retry messages.
 struct Retry {
@@ -54,16 +49,6 @@ struct Target {
     deliveries: u64,
     /// Only a selection may see it.
     last_error: Option<String>,
-}
-
-/// The targets of one shard.
-struct ShardTargets {
-    shard: u32,
-    /// False also while the owner drains the shard.
-    has_owner: bool,
-    targets: Vec<Target>,
-    /// How many of the targets, from the first one on, have been requested.
-    requested: usize,
 }
 
 impl DataOperations {
@@ -94,23 +79,30 @@ impl DataOperations {
 
 impl Retry {
     async fn run(&self, dry_run: bool) -> Result<RetryResponse> {
-        let group = self.data.load_group_for_requests(&self.group).await?;
+        let group = self.data.load_group_for_requests(&self.group, None).await?;
         let mut response = RetryResponse { dry_run, ..RetryResponse::default() };
-        let mut shards = self.select(&group, &mut response).await?;
-        if dry_run {
-            shards.iter_mut().for_each(|shard| shard.requested = shard.targets.len());
-        } else {
-            self.request_all(&mut shards).await?;
-        }
+        let targets = self.select(&group, &mut response).await?;
+        let being_read = key_status::shards_being_read(&group);
+        let to_request = |target: &Target| KeyRequest::Retry { id: target.id, attempts: target.deliveries };
+        let to_requests = |(&shard, targets): (&u32, &Vec<Target>)| ShardRequests {
+            shard,
+            has_owner: being_read.contains(shard),
+            requests: targets.iter().map(to_request).collect(),
+            stored: if dry_run { targets.len() } else { 0 },
+        };
+        let mut shards: Vec<ShardRequests> = targets.iter().map(to_requests).collect();
+        self.data.store_requests(&self.group, &mut shards, self.deadline).await?;
 
         let mut errors = ErrorCounts::default();
         let mut without_owner = ShardSet::new();
-        for ShardTargets { shard, has_owner, targets, requested } in shards {
-            response.remaining += (targets.len() - requested) as u64;
+        for (ShardRequests { shard, has_owner, stored, .. }, targets) in
+            shards.into_iter().zip(targets.into_values())
+        {
+            response.remaining += (targets.len() - stored) as u64;
             if !has_owner {
                 without_owner.insert(shard);
             }
-            for target in targets.into_iter().take(requested) {
+            for target in targets.into_iter().take(stored) {
                 errors.add(target.last_error.as_deref());
                 response.messages.push(MessageRef { id: target.id, shard_index: shard });
             }
@@ -132,12 +124,15 @@ impl Retry {
     }
 
     /// Finds the targets of the shards that have any, and notes in `response` what it leaves out.
-    async fn select(&self, group: &Group, response: &mut RetryResponse) -> Result<Vec<ShardTargets>> {
-        let being_read = key_status::shards_being_read(group);
+    async fn select(
+        &self,
+        group: &Group,
+        response: &mut RetryResponse,
+    ) -> Result<BTreeMap<u32, Vec<Target>>> {
         let read_set: Vec<u32> = group.read_set().iter().collect();
         let mut unexamined = Unexamined::default();
         let mut room = MAX_TARGETS;
-        let mut shards = Vec::new();
+        let mut shards = BTreeMap::new();
         let select_in = |shard: u32| async move {
             let mut unexamined = Unexamined::default();
             let targets = self.select_in(shard, &mut unexamined).await?;
@@ -152,12 +147,7 @@ impl Retry {
             targets.truncate(room);
             room -= targets.len();
             if !targets.is_empty() {
-                shards.push(ShardTargets {
-                    shard,
-                    has_owner: being_read.contains(shard),
-                    targets,
-                    requested: 0,
-                });
+                shards.insert(shard, targets);
             }
         }
         response.warnings = unexamined.warnings();
@@ -171,8 +161,11 @@ impl Retry {
             return Ok(targets);
         }
         let key = self.selection.key.as_ref();
-        let blocked =
-            if self.must_stop() { None } else { Blocked::read(&self.data, &self.group, shard, key).await? };
+        let blocked = if self.data.must_stop(self.deadline) {
+            None
+        } else {
+            Blocked::read(&self.data, &self.group, shard, key).await?
+        };
         let Some(blocked) = blocked else {
             unexamined.shards.insert(shard);
             return Ok(targets);
@@ -194,51 +187,5 @@ impl Retry {
             }
         }
         Ok(targets)
-    }
-
-    /// Fills the lists of all shards until every target is requested, or no owner makes room any more.
-    async fn request_all(&self, shards: &mut [ShardTargets]) -> Result<()> {
-        let mut progress_at = Instant::now();
-        loop {
-            let mut has_progress = false;
-            let mut requests = Vec::new();
-            for shard in shards.iter() {
-                requests.push(self.request_next(shard));
-            }
-            let concurrency = self.data.storage.concurrency(CONCURRENT_SHARDS);
-            let counts: Vec<usize> = stream::iter(requests).buffered(concurrency).try_collect().await?;
-            for (shard, added) in shards.iter_mut().zip(counts) {
-                shard.requested += added;
-                has_progress |= added > 0;
-            }
-            if self.must_stop() {
-                return Ok(());
-            }
-            if has_progress {
-                progress_at = Instant::now();
-                continue;
-            }
-            let awaits_room =
-                shards.iter().any(|shard| shard.has_owner && shard.requested < shard.targets.len());
-            if !awaits_room || progress_at.elapsed() >= MAX_STALL {
-                return Ok(());
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-    }
-
-    /// Stores the next batch of a shard's requests, and returns how many of them its list has taken.
-    async fn request_next(&self, shard: &ShardTargets) -> Result<usize> {
-        let next = shard.targets.iter().skip(shard.requested).take(BATCH_SIZE);
-        let requests: Vec<KeyRequest> =
-            next.map(|target| KeyRequest::Retry { id: target.id, attempts: target.deliveries }).collect();
-        if requests.is_empty() {
-            return Ok(0);
-        }
-        self.data.add_requests(&self.group, shard.shard, &requests, MAX_LIST_BYTES).await
-    }
-
-    fn must_stop(&self) -> bool {
-        Instant::now() >= self.deadline || self.data.runtime.shutdown.is_terminating()
     }
 }

@@ -43,6 +43,17 @@ pub(super) fn size_of(message: &StreamMessage) -> u64 {
     kept as u64 + message.omitted_bytes.unwrap_or(0)
 }
 
+/// Returns the ID of the newest message of the stream at `key`, or [`EntryId::MIN`] if it has none.
+///
+/// # Errors
+/// Same as [`Scan::next_page`].
+pub(super) async fn newest_id(storage: &Storage, key: &str) -> Result<EntryId> {
+    let newest = MessageRange { lowest: EntryId::MIN, highest: EntryId::MAX, newest_first: true, limit: 1 };
+    let mut scan = Scan { storage, key, rest: Some(newest) };
+    let page = scan.next_page(&mut Budget::lasting(Duration::ZERO)).await?;
+    Ok(page.first().map_or(EntryId::MIN, |message| message.id))
+}
+
 /// The unread part of a range of the stream at `key`, which is read oldest first.
 pub(super) struct Scan<'a> {
     storage: &'a Storage,

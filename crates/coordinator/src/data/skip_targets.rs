@@ -6,20 +6,20 @@ use std::time::Duration;
 
 use rsc_actors::error::{CoordinatorError, Result};
 use rsc_actors::storage::retained;
-use rsc_group_core::Group;
+use rsc_group_core::{Group, ShardSet};
 use rsc_protocol::hash::{key_hash, shard_of};
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::monitoring::{EntryId, FieldText};
-use rsc_protocol::pending::{KeyReport, KeyState, MAX_SKIPS, SkippedMessage, shorten_key};
+use rsc_protocol::pending::{KeyReport, KeyState, SkippedMessage, shorten_key};
 use rsc_protocol::retained::RetainedKeys;
 use rsc_protocol::search::MessageRef;
 use rsc_protocol::selection::Selection;
 use rsc_protocol::{ErrorCode, GroupKey, envelope};
-use rsc_store::{PendingEntry, ShardPending, StreamMessage};
+use rsc_store::{ShardPending, StreamMessage};
 
 use super::DataOperations;
 use super::blocked::{Blocked, Unexamined};
-use super::requests::for_each_shard;
+use super::requests::{BATCH_SIZE, follows_requests, for_each_shard};
 use super::scan::{Budget, Scan};
 use super::selection::{matches_error, matches_key};
 use super::stream::failed;
@@ -32,10 +32,7 @@ const MAX_SEARCH_TIME: Duration = Duration::from_secs(20);
 /// A pending message to skip.
 pub(super) struct Target {
     pub(super) message: SkippedMessage,
-    pub(super) attempts: u64,
     pub(super) last_error: Option<String>,
-    /// Its whole key according to the owner, which alone knows its `key_field`.
-    pub(super) reported_key: Option<FieldText>,
 }
 
 #[derive(Default)]
@@ -44,6 +41,8 @@ pub(super) struct Targets {
     pub(super) found: Vec<Target>,
     /// The matching messages beyond [`MAX_TARGETS`].
     pub(super) excess: u64,
+    /// The shards with pending messages whose owners have not promised to follow requests.
+    pub(super) unsupported: ShardSet,
     unexamined: Unexamined,
     /// A message of the selected key that is left out, because it is running and has not failed.
     running: Option<MessageRef>,
@@ -68,7 +67,6 @@ impl Target {
         owner: Option<&str>,
         shard: u32,
         id: EntryId,
-        entry: PendingEntry,
         row: Option<&KeyReport>,
         retained: &RetainedKeys,
     ) -> Self {
@@ -81,13 +79,12 @@ impl Target {
                 key: None,
                 is_running: is_reported || retained_by.is_some(),
                 owner: retained_by.or(owner).map(str::to_owned),
-                has_dead_letter: true,
+                is_deleted: false,
+                has_dead_letter: false,
                 dead_letter_id: None,
                 is_acknowledged: false,
             },
-            attempts: row.map_or(entry.deliveries, |row| row.attempts),
             last_error: row.and_then(|row| row.last_error.clone()),
-            reported_key: None,
         }
     }
 }
@@ -95,23 +92,21 @@ impl Target {
 /// Finds the message `id`.
 ///
 /// # Errors
-/// `NOT_FOUND` if it is not pending, and `SKIP_NOT_SUPPORTED`.
+/// `NOT_FOUND` if it is not pending.
 pub(super) async fn by_id(data: &DataOperations, group: &Group, shard: u32, id: EntryId) -> Result<Targets> {
     if !group.read_set().contains(shard) {
         let message = format!("group {} does not read shard {shard}", group.key);
         return Err(CoordinatorError::new(ErrorCode::NotFound, message));
     }
-    let found = read_pending(data, &group.key, shard, &[id]).await?;
-    let entry = found.entries.get(&id).ok_or_else(|| not_pending(&group.key, shard, id))?;
-    check_owner(group, shard, &found)?;
+    if !read_pending(data, &group.key, shard, &[id]).await?.entries.contains_key(&id) {
+        return Err(not_pending(&group.key, shard, id));
+    }
     let blocked = Blocked::read(data, &group.key, shard, None).await?.unwrap_or_default();
     let retained = read_retained(data, &group.key, shard).await?;
     let owner = group.owners().get(&shard).copied();
-    let mut target = Target::new(owner, shard, id, *entry, blocked.rows.get(&id), &retained);
-    target.reported_key = blocked.whole_key(id, None).cloned();
+    let mut target = Target::new(owner, shard, id, blocked.rows.get(&id), &retained);
     let message = read_message(data, &group.key, shard, id, &mut Budget::lasting(MAX_SEARCH_TIME)).await?;
-    let is_kept = found.skips.get(&id).is_some_and(|dead_letter| *dead_letter != EntryId::MIN);
-    target.message.has_dead_letter = is_kept || message.is_some();
+    target.message.is_deleted = message.is_none();
     Ok(Targets { found: vec![target], ..Targets::default() })
 }
 
@@ -165,9 +160,12 @@ impl Search<'_> {
             return Ok(());
         }
         let key = self.selection.key.as_ref();
-        let blocked = match check_owner(group, shard, &found) {
-            Ok(()) => Blocked::read(self.data, &group.key, shard, key).await?,
-            Err(_unsupported) => None,
+        let owner = group.owners().get(&shard).copied();
+        let blocked = if owner.is_none_or(|owner| follows_requests(group, owner, found.report.as_ref())) {
+            Blocked::read(self.data, &group.key, shard, key).await?
+        } else {
+            self.targets.unsupported.insert(shard);
+            None
         };
         let Some(mut blocked) = blocked else {
             self.targets.unexamined.shards.insert(shard);
@@ -183,20 +181,20 @@ impl Search<'_> {
                 && matches_error(self.selection, row.last_error.as_deref())
                 && self.only.is_none_or(|only| only.contains(&MessageRef { id, shard_index: shard }))
         });
-        let owner = group.owners().get(&shard).copied();
         let ids: Vec<EntryId> = blocked.rows.keys().copied().collect();
-        for ids in ids.chunks(MAX_SKIPS) {
-            for (id, entry) in read_pending(self.data, &group.key, shard, ids).await?.entries {
-                let mut target = Target::new(owner, shard, id, entry, blocked.rows.get(&id), &retained);
-                target.reported_key = blocked.whole_key(id, key).cloned();
-                self.examine(target).await?;
+        for ids in ids.chunks(BATCH_SIZE) {
+            for id in read_pending(self.data, &group.key, shard, ids).await?.entries.into_keys() {
+                let target = Target::new(owner, shard, id, blocked.rows.get(&id), &retained);
+                self.examine(target, blocked.whole_key(id, key)).await?;
             }
         }
         Ok(())
     }
 
     /// Adds a message with a matching error, if its key matches too.
-    async fn examine(&mut self, mut target: Target) -> Result<()> {
+    ///
+    /// `reported_key` is its whole key according to the owner, which alone knows its `key_field`.
+    async fn examine(&mut self, mut target: Target, reported_key: Option<&FieldText>) -> Result<()> {
         let is_full = self.targets.found.len() == MAX_TARGETS;
         let needs_key = self.selection.key.is_some();
         if self.budget.is_spent() && needs_key {
@@ -208,12 +206,12 @@ impl Search<'_> {
             let SkippedMessage { shard_index, id, .. } = target.message;
             let message = read_message(self.data, &self.group.key, shard_index, id, &mut self.budget).await?;
             let key = message.as_ref().and_then(|message| envelope::field(&message.fields, envelope::KEY));
-            let key = key.or(target.reported_key.as_ref().map(FieldText::as_ref));
+            let key = key.or(reported_key.map(FieldText::as_ref));
             if !matches_key(self.selection, key) {
                 return Ok(());
             }
             target.message.key = key.map(shorten_key);
-            target.message.has_dead_letter = message.is_some();
+            target.message.is_deleted = message.is_none();
         }
         if is_full {
             self.targets.excess += 1;
@@ -245,7 +243,7 @@ fn first_attempt_of(
 fn is_blocking(row: &KeyReport) -> bool {
     match row.state {
         KeyState::Failing | KeyState::Delayed => true,
-        // A first attempt may well succeed, and would then be repeated by a redrive.
+        // A first attempt may well succeed.
         state if state.is_in_handler() => row.last_error.is_some() || row.attempts > 1,
         _ => false,
     }
@@ -277,22 +275,7 @@ async fn read_message(
     Ok(Scan::new(&data.storage, &key, id, id).next_page(budget).await?.pop())
 }
 
-/// Fails with `SKIP_NOT_SUPPORTED` if the shard has an owner that has not promised to follow skips.
-pub(super) fn check_owner(group: &Group, shard: u32, found: &ShardPending) -> Result<()> {
-    let owners = group.owners();
-    let Some(owner) = owners.get(&shard) else { return Ok(()) };
-    if found.report.as_ref().is_some_and(|report| report.is_from(owner, group.instance_id_of(owner))) {
-        return Ok(());
-    }
-    let message =
-        format!("member {owner:?} does not report on shard {shard}, so it may be handling the message");
-    Err(CoordinatorError::new(ErrorCode::SkipNotSupported, message).with_hint(format!(
-        "unless it has just started, run rsc pause {} --shard {shard}, skip again and resume",
-        shell_arguments(&group.key)
-    )))
-}
-
-pub(super) fn not_pending(group: &GroupKey, shard: u32, id: EntryId) -> CoordinatorError {
+fn not_pending(group: &GroupKey, shard: u32, id: EntryId) -> CoordinatorError {
     let message = format!(
         "message {id} in {} is not pending: it was already acknowledged or skipped, or has not been delivered",
         shard_key(group.stream_prefix(), shard)

@@ -145,7 +145,7 @@ async fn list_shard(
         last_error: reported.get(&id).and_then(|row| row.last_error.clone()),
         queue_length: None,
         owner: owner.clone(),
-        is_skipped: skips.contains_key(&id),
+        is_skipped: skips.contains(&id),
         is_held: false,
         retained_by: None,
     };

@@ -22,9 +22,8 @@ use rsc_store::{
     Fences, GroupHistory, GroupIndex, GroupStore, HealthCheck, HistoryPage, KeyMatches, KeyView, LockResult,
     Manifest, MessagePage, MessageRange, MessageStore, MetadataStore, MutexToken, NewMessage, NodeMemory,
     PendingMessages, ProvisionError, ReadResult, RedisNodes, RenewOutcome, ReplicaShortfall, SampleOptions,
-    ShardCounters, ShardDeletion, ShardPending, ShardSample, ShardSize, ShardView, SkipOutcome, SkipStep,
-    StoreError, StreamAdmin, StreamData, StreamMetadata, StreamReads, StreamSettings, Trim, TrimScope,
-    WhenFull, WriteOutcome,
+    ShardCounters, ShardDeletion, ShardPending, ShardSample, ShardSize, ShardView, StoreError, StreamAdmin,
+    StreamData, StreamMetadata, StreamReads, StreamSettings, Trim, TrimScope, WhenFull, WriteOutcome,
 };
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -474,6 +473,4 @@ intercepted! {
     ) -> Result<usize, StoreError>;
     fn retained(group: &GroupKey, shard: u32) -> Result<RetainedKeys, StoreError>;
     fn remove_expired(group: &GroupKey, shard: u32, expired: &[ExpiredRecord]) -> Result<RetainedKeys, StoreError>;
-    fn add_dead_letter(key: &str, fields: NewMessage) -> Result<EntryId, StoreError>;
-    fn skip(group: &GroupKey, shard: u32, id: EntryId, step: SkipStep) -> Result<SkipOutcome, StoreError>;
 }

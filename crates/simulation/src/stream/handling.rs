@@ -26,6 +26,8 @@ pub(crate) struct Handling {
     pub(crate) destroyed: BTreeSet<(usize, u32)>,
     /// Every request to skip a backlog that was ever made, by group and shard.
     pub(crate) backlog_requests: BTreeMap<(usize, u32), Vec<BacklogRequest>>,
+    /// Every message that an operator has ever asked to skip singly, by group and ID.
+    pub(crate) skipped_messages: BTreeSet<(usize, u64)>,
 }
 
 #[derive(Debug, Default)]
@@ -186,8 +188,23 @@ impl StreamWorld {
 
     /// Records that a consumer knows a message's dead letter to be stored, so that its key can go on.
     pub(crate) fn observe_dead_letter_reply(&mut self, consumer: usize, session: SessionId, id: u64) {
-        if self.has_lease(consumer, session, id) {
+        // A single message may be skipped ahead of its turn.
+        let is_skipped = self.handling.skipped_messages.contains(&(self.consumers[consumer].group, id));
+        if !is_skipped && self.has_lease(consumer, session, id) {
             self.observe_finished(consumer, session, id);
+        }
+    }
+
+    /// Checks that a consumer sends the dead letter of a skipped message only while no handler has it.
+    pub(crate) fn check_skip_waits(&mut self, consumer: usize, id: u64) {
+        let group = self.consumers[consumer].group;
+        let is_running = self.running().any(|(other, call, message)| {
+            (self.consumers[other].group, message.id) == (group, id) && self.holds_key(other, call, message)
+        });
+        if is_running && self.handling.skipped_messages.contains(&(group, id)) {
+            self.report_violation(format!(
+                "skip-waits: consumer {consumer} skips message {id} while it runs"
+            ));
         }
     }
 
@@ -255,8 +272,9 @@ impl StreamWorld {
     fn observe_acknowledgement(&mut self, group: usize, shard: u32, id: u64) {
         self.ledger.acknowledged(id, group);
         let is_discarded = self.disposals(group, shard, id).any(|disposal| *disposal == Disposal::Discard);
-        if is_discarded {
-            self.observe_discard(group, shard, id);
+        self.counts.discarded += u64::from(is_discarded);
+        if is_discarded || self.handling.skipped_messages.contains(&(group, id)) {
+            self.exempt_from_order(group, shard, id);
         }
         let is_finished = is_discarded
             || self.handling.history(group, id).handled_in.is_some()
@@ -274,8 +292,8 @@ impl StreamWorld {
         requests.filter(move |request| request.covers(entry_id(id), key)).map(|request| &request.disposal)
     }
 
-    fn observe_discard(&mut self, group: usize, shard: u32, id: u64) {
-        self.counts.discarded += 1;
+    /// Notes that an operator has taken a message out of its key's order.
+    fn exempt_from_order(&mut self, group: usize, shard: u32, id: u64) {
         self.order.discarded(group, id);
         // The key may now end with an older message that was repeated.
         self.handling.keys.remove(&(group, shard, self.streams.key_hashes.get(&id).copied()));
@@ -285,10 +303,12 @@ impl StreamWorld {
     fn check_dead_letter(&mut self, group: usize, shard: u32, id: u64) {
         let is_requested = self.disposals(group, shard, id).any(|disposal| *disposal != Disposal::Discard);
         self.counts.skipped += u64::from(is_requested);
+        let is_skipped_singly = self.handling.skipped_messages.contains(&(group, id));
+        self.counts.skipped_singly += u64::from(is_skipped_singly);
         self.counts.dead_letters += 1;
         self.log(|world| format!("{} dead-letters message {id}", world.name(group)));
         let history = self.handling.history(group, id);
-        if !history.has_failed && !history.was_left_alone && !is_requested {
+        if !history.has_failed && !history.was_left_alone && !is_requested && !is_skipped_singly {
             let group = self.name(group);
             self.report_violation(format!("dead-letter-has-cause: {group} dead-letters message {id}"));
         }

@@ -1,4 +1,4 @@
-//! An operator who retries messages and skips the backlogs of keys (protocol: "Requests").
+//! An operator who retries and skips messages, and skips the backlogs of keys (protocol: "Requests").
 
 use rsc_protocol::key_requests::{BacklogRequest, Disposal, KeyRequest};
 
@@ -17,12 +17,17 @@ impl StreamWorld {
             })
             .collect();
         let Some(&(shard, id, attempts)) = pending.get(self.rng.below(pending.len())) else { return };
-        match (self.streams.partition_keys.get(&id).cloned(), self.rng.below(3)) {
+        match (self.streams.partition_keys.get(&id).cloned(), self.rng.below(5)) {
             (Some(key), 0) => self.skip_backlog(group, &key, &Disposal::Discard),
             (Some(key), 1) => {
                 self.skip_backlog(group, &key, &Disposal::DeadLetter { requester: "operator".to_owned() })
             }
-            _ => self.store_request(group, shard, KeyRequest::Retry { id: entry_id(id), attempts }),
+            (_, 2) => self.store_request(group, shard, KeyRequest::Retry { id: entry_id(id), attempts }),
+            _ => {
+                self.handling.skipped_messages.insert((group, id));
+                let requester = "operator".to_owned();
+                self.store_request(group, shard, KeyRequest::Skip { id: entry_id(id), requester });
+            }
         }
     }
 

@@ -87,6 +87,7 @@ const CONSUMER_MUTANTS: &[ConsumerMutant] = &[
     ConsumerMutant::NoDrainDeadline,
     ConsumerMutant::OverdueKeyFreed,
     ConsumerMutant::SkipsLaterMessages,
+    ConsumerMutant::SkipsRunningMessage,
 ];
 
 /// A deliberately disabled safety rule that the stream world must detect.

@@ -1,6 +1,6 @@
 //! A model of what Redis does for each request of the consumer's core. Every request is atomic.
 //!
-//! The simulated operators neither skip single messages nor read reports, so the model stores neither.
+//! The simulated operators read no reports, so the model stores none.
 
 use std::rc::Rc;
 
@@ -9,6 +9,7 @@ use rsc_consumer_core::{
     RequestError, RequestErrorKind, StoredAttempts, WaitEnd,
 };
 use rsc_protocol::envelope;
+use rsc_protocol::key_requests::KeyRequest;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::retained::{ExpiredRecord, Record, RetainedKeys};
 
@@ -71,14 +72,7 @@ impl Streams {
             Request::ReadEpoch => Reply::Epoch(
                 self.keys.get(&shard).and_then(|stream| stream.fence.layout).map(|layout| layout.epoch),
             ),
-            Request::ReadRequests { ended } => {
-                let stored = self.keys.get_mut(&shard).and_then(|stream| stream.requests.get_mut(&group));
-                let requests = stored.map(|requests| {
-                    requests.retain(|request| !ended.contains(request));
-                    requests.clone()
-                });
-                Reply::Requests { skipped: Vec::new(), requests: requests.unwrap_or_default() }
-            }
+            Request::ReadRequests { ended } => self.read_requests(client, ended)?,
             Request::ReadDeadLetterMemory => Reply::UsedMemory(0),
             Request::ReadKeyList => Reply::KeyList(KeyPages::new()),
             Request::AddDeadLetters { letters, .. } => {
@@ -130,6 +124,21 @@ impl Streams {
             owner: self.owner_field(client),
         };
         Ok(Reply::Read { entries: ids.into_iter().map(|id| self.entry(id)).collect(), check: Ok(check) })
+    }
+
+    /// Runs `read_requests.lua`.
+    fn read_requests(&mut self, client: &Client, ended: &[KeyRequest]) -> Answer {
+        let stored = self.keys.get(&client.shard).and_then(|stream| stream.requests.get(&client.group));
+        let Some(mut requests) = stored.filter(|requests| !requests.is_empty()).cloned() else {
+            return Ok(Reply::Requests(Vec::new()));
+        };
+        let pending = &self.require_group(client)?.pending;
+        requests.retain(|request| match request {
+            KeyRequest::Skip { id, .. } => pending.contains_key(&id.milliseconds),
+            KeyRequest::Retry { .. } | KeyRequest::SkipBacklog(_) => !ended.contains(request),
+        });
+        self.keys.entry(client.shard).or_default().requests.insert(client.group, requests.clone());
+        Ok(Reply::Requests(requests))
     }
 
     /// Runs `XCLAIM`, and returns the messages that are pending and exist.

@@ -75,6 +75,8 @@ pub struct Counters {
     pub dead_letters: u64,
     /// Those of them that a request to skip a backlog covers.
     pub skipped: u64,
+    /// Those of them whose message an operator has asked to skip.
+    pub skipped_singly: u64,
     /// Acknowledged messages that a request to discard a backlog covers.
     pub discarded: u64,
 }
@@ -112,6 +114,7 @@ impl Counters {
         self.poison_crashes += other.poison_crashes;
         self.dead_letters += other.dead_letters;
         self.skipped += other.skipped;
+        self.skipped_singly += other.skipped_singly;
         self.discarded += other.discarded;
     }
 }

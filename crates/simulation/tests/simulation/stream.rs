@@ -112,6 +112,7 @@ fn unseen_consumer_events(sum: &Counters) -> Vec<&'static str> {
         ("consumers at their limit on overdue calls", sum.overdue_limits),
         ("crashes caused by a message", sum.poison_crashes),
         ("dead letters", sum.dead_letters),
+        ("skipped messages", sum.skipped_singly),
         ("skipped backlogs", sum.skipped),
         ("discarded backlogs", sum.discarded),
     ];

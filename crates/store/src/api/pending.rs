@@ -1,4 +1,4 @@
-//! A group's pending messages, and skipping one of them (protocol: "Blocked keys").
+//! A group's pending messages, and the requests to their owners (protocol: "Blocked keys").
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +10,6 @@ use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::pending::ShardReport;
 use rsc_protocol::retained::{ExpiredRecord, RetainedKeys};
 
-use crate::api::stream_data::NewMessage;
 use crate::api::types::StoreError;
 
 /// The operations on blocked keys.
@@ -58,19 +57,6 @@ pub trait PendingMessages: Send + Sync + 'static {
         shard: u32,
         expired: &[ExpiredRecord],
     ) -> Result<RetainedKeys, StoreError>;
-
-    /// Appends a dead letter to the stream at `key`, and returns its ID. Also works while Redis is at
-    /// `maxmemory`, so the caller must limit how many it adds.
-    async fn add_dead_letter(&self, key: &str, fields: NewMessage) -> Result<EntryId, StoreError>;
-
-    /// Takes one step in skipping the pending message `id`.
-    async fn skip(
-        &self,
-        group: &GroupKey,
-        shard: u32,
-        id: EntryId,
-        step: SkipStep,
-    ) -> Result<SkipOutcome, StoreError>;
 }
 
 /// An atomic view of a group's pending messages in one shard.
@@ -84,8 +70,8 @@ pub struct ShardPending {
     pub entries: BTreeMap<EntryId, PendingEntry>,
     /// The last valid report, which may be from a former owner.
     pub report: Option<ShardReport>,
-    /// The dead letter of each pending message that is skipped, or [`EntryId::MIN`] if it has none.
-    pub skips: BTreeMap<EntryId, EntryId>,
+    /// The messages that the shard's owner is asked to skip. They may no longer be pending.
+    pub skips: BTreeSet<EntryId>,
 }
 
 /// An atomic view of one key in one shard (protocol: "Key status").
@@ -108,35 +94,6 @@ pub struct KeyView {
 /// One row of `XPENDING`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PendingEntry {
-    /// Milliseconds since it was delivered or claimed. `None` if a client has released it with `XNACK`.
-    pub idle_ms: Option<u64>,
     /// The delivery count.
     pub deliveries: u64,
-}
-
-/// A write of a skip.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SkipStep {
-    /// Adds the message to the shard's list of skipped messages.
-    Record {
-        /// Its dead letter, or [`EntryId::MIN`] if it has none.
-        dead_letter: EntryId,
-        /// The dead letter that the list has for it so far.
-        replaces: Option<EntryId>,
-    },
-    /// Acknowledges the message, if it has this delivery count and at least this idle time.
-    Acknowledge(PendingEntry),
-}
-
-/// The result of a [`SkipStep`]. Only `Done` has changed anything.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SkipOutcome {
-    /// The step was applied.
-    Done,
-    /// The message is not pending.
-    NotPending,
-    /// Another request has recorded the skip, or a consumer has claimed the message.
-    Changed,
-    /// The list of skipped messages is full.
-    Full,
 }

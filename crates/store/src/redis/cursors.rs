@@ -1,7 +1,7 @@
 //! Counts messages and moves consumer group cursors (protocol: "Seek").
 
 use async_trait::async_trait;
-use rsc_protocol::keys::{fence_key, mailbox_key, shard_key};
+use rsc_protocol::keys::{mailbox_key, shard_key};
 use rsc_protocol::{GroupKey, Timestamp};
 use rsc_redis::{CommandError, ConnectionRole};
 use tokio::time::Instant;
@@ -59,7 +59,6 @@ impl Cursors for RedisStore {
         not_after: Timestamp,
     ) -> Result<bool, StoreError> {
         let key = shard_key(group.stream_prefix(), shard);
-        let fence = fence_key(group.stream_prefix(), shard);
         let mailbox = mailbox_key(group.stream_prefix(), shard, group.consumer_group());
         let arguments = [
             group.consumer_group().to_owned(),
@@ -69,7 +68,7 @@ impl Cursors for RedisStore {
             to.settle_until.to_string(),
         ];
         loop {
-            let reply = self.run(&SCRIPTS.move_cursor, &[&key, &fence, &mailbox], &arguments).await;
+            let reply = self.run(&SCRIPTS.move_cursor, &[&key, &mailbox], &arguments).await;
             match text(reply.map_err(CommandError::into_error)?)?.as_str() {
                 "more" => {}
                 status => return Ok(status == "moved"),

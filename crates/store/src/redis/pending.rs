@@ -1,23 +1,21 @@
-//! Reads pending messages, reports and retained keys, and skips messages (protocol: "Blocked keys").
+//! Reads pending messages, reports and retained keys, and stores requests (protocol: "Blocked keys").
 
 use async_trait::async_trait;
 use rsc_protocol::GroupKey;
 use rsc_protocol::hash::key_hash;
 use rsc_protocol::key_list::{KeyPage, page_field, page_of};
-use rsc_protocol::key_requests::{KeyRequest, parse_requests};
+use rsc_protocol::key_requests::{KeyRequest, MAX_REQUESTS_BYTES, parse_requests};
 use rsc_protocol::keys::{fence_key, mailbox_key, shard_key};
 use rsc_protocol::monitoring::EntryId;
-use rsc_protocol::pending::{MAX_REPORT_BYTES, ShardReport, parse_skips};
+use rsc_protocol::pending::{MAX_REPORT_BYTES, ShardReport};
 use rsc_protocol::retained::{ExpiredRecord, RetainedKeys};
-use rsc_redis::{ConnectionRole, KeyHint, WrongTypeError};
-use tokio::time::Instant;
+use rsc_redis::{KeyHint, WrongTypeError};
 
 use super::RedisStore;
 use super::fences::damaged_fence;
-use super::reply::{bytes, list, number, optional, parse_id, row, text, unexpected};
+use super::reply::{bytes, list, number, optional, parse_id, row, unexpected};
 use super::scripts::SCRIPTS;
-use crate::api::pending::{KeyView, PendingEntry, PendingMessages, ShardPending, SkipOutcome, SkipStep};
-use crate::api::stream_data::NewMessage;
+use crate::api::pending::{KeyView, PendingEntry, PendingMessages, ShardPending};
 use crate::api::types::StoreError;
 
 #[async_trait]
@@ -30,23 +28,30 @@ impl PendingMessages for RedisStore {
     ) -> Result<ShardPending, StoreError> {
         let prefix = group.stream_prefix();
         let key = shard_key(prefix, shard);
-        let fence = fence_key(prefix, shard);
         let mailbox = mailbox_key(prefix, shard, group.consumer_group());
-        let mut arguments = vec![group.consumer_group().to_owned(), MAX_REPORT_BYTES.to_string()];
+        let mut arguments = vec![
+            group.consumer_group().to_owned(),
+            MAX_REPORT_BYTES.to_string(),
+            MAX_REQUESTS_BYTES.to_string(),
+        ];
         arguments.extend(ids.iter().map(EntryId::to_string));
-        let reply = self.run_bulk(&SCRIPTS.pending, &[&key, &fence, &mailbox], &arguments).await?;
+        let reply = self.run_bulk(&SCRIPTS.pending, &[&key, &mailbox], &arguments).await?;
         let [now, count, entries, report, skips] = row(reply)?;
         let parse_entry = |entry| {
-            let [id, idle, deliveries] = row(entry)?;
-            let entry = PendingEntry { idle_ms: optional(idle, number)?, deliveries: number(deliveries)? };
-            Ok((parse_id(id)?, entry))
+            let [id, deliveries] = row(entry)?;
+            Ok((parse_id(id)?, PendingEntry { deliveries: number(deliveries)? }))
         };
+        let requests = parse_requests(&String::from_utf8_lossy(&bytes(skips)?));
+        let skips = requests.into_iter().filter_map(|request| match request {
+            KeyRequest::Skip { id, .. } => Some(id),
+            KeyRequest::Retry { .. } | KeyRequest::SkipBacklog(_) => None,
+        });
         Ok(ShardPending {
             now_ms: number(now)?,
             count: number(count)?,
             entries: list(entries)?.into_iter().map(parse_entry).collect::<Result<_, StoreError>>()?,
             report: optional(report, bytes)?.and_then(|json| ShardReport::decode(&json)),
-            skips: parse_skips(&text(skips)?),
+            skips: skips.collect(),
         })
     }
 
@@ -131,51 +136,6 @@ impl PendingMessages for RedisStore {
         }
         let reply = self.run_bulk(&SCRIPTS.poll_retained, &[&key, &fence], &arguments).await?;
         parse_records(reply)
-    }
-
-    async fn add_dead_letter(&self, key: &str, fields: NewMessage) -> Result<EntryId, StoreError> {
-        let texts: Vec<&[u8]> = fields.iter().flat_map(|(name, value)| [&name[..], &value[..]]).collect();
-        let command = redis::cmd("XADD").arg(key).arg("*").arg(&texts).to_owned();
-        let deadline = Instant::now() + self.command_timeout;
-        let reply = self.send(ConnectionRole::Bulk, key, &command, deadline).await;
-        match reply.map_err(|failure| failure.with_key(key).into_error()) {
-            // The script comes second, because Lua limits the number of fields.
-            Err(StoreError::Rejected(error)) if error.is_out_of_memory() => {
-                let arguments = [&[&b"XADD"[..], b"*"], &texts[..]].concat();
-                parse_id(self.run_bulk(&SCRIPTS.write_when_full, &[key], &arguments).await?)
-            }
-            reply => parse_id(reply?),
-        }
-    }
-
-    async fn skip(
-        &self,
-        group: &GroupKey,
-        shard: u32,
-        id: EntryId,
-        step: SkipStep,
-    ) -> Result<SkipOutcome, StoreError> {
-        let prefix = group.stream_prefix();
-        let key = shard_key(prefix, shard);
-        let fence = fence_key(prefix, shard);
-        let (name, value, condition) = match step {
-            SkipStep::Record { dead_letter, replaces } => {
-                ("RECORD", dead_letter.to_string(), replaces.map(|id| id.to_string()))
-            }
-            SkipStep::Acknowledge(PendingEntry { idle_ms, deliveries }) => {
-                ("ACKNOWLEDGE", deliveries.to_string(), idle_ms.map(|idle| idle.to_string()))
-            }
-        };
-        let id = id.to_string();
-        let condition = condition.unwrap_or_default();
-        let arguments = [group.consumer_group(), &id, name, &value, &condition];
-        match text(self.run_bulk(&SCRIPTS.skip, &[&key, &fence], &arguments).await?)?.as_str() {
-            "done" => Ok(SkipOutcome::Done),
-            "not_pending" => Ok(SkipOutcome::NotPending),
-            "changed" => Ok(SkipOutcome::Changed),
-            "full" => Ok(SkipOutcome::Full),
-            other => Err(unexpected(&format!("unknown skip status {other:?}"))),
-        }
     }
 }
 

@@ -7,7 +7,6 @@ use std::sync::LazyLock;
 use rsc_protocol::key_list::KEY_LIST_LUA;
 use rsc_protocol::lag::ENTRIES_READ_LUA;
 use rsc_protocol::ordering::{PUBLISH_LUA, RAISE_FENCE_LUA};
-use rsc_protocol::pending::SKIPS_LUA;
 use rsc_protocol::retained::POLL_RETAINED_LUA;
 
 #[derive(Debug)]
@@ -65,16 +64,15 @@ scripts! {
     unlock: lua!("common", "unlock"),
     extend_lock: lua!("common", "extend_lock"),
     count_range: lua!("count_range"),
-    move_cursor: [SKIPS_LUA, lua!("move_cursor")].concat().leak(),
+    move_cursor: lua!("move_cursor"),
     check_drained: lua!("common", "groups", "drain", "large", "check_drained"),
     delete_shard: lua!("common", "groups", "drain", "large", "delete_shard"),
     fence: [RAISE_FENCE_LUA, lua!("groups", "drain", "envelope", "fence")].concat().leak(),
     scan: lua!("groups", "drain", "envelope", "scan"),
-    pending: [SKIPS_LUA, lua!("groups", "drain", "pending")].concat().leak(),
+    pending: lua!("groups", "drain", "pending"),
     blocked: [KEY_LIST_LUA, lua!("blocked")].concat().leak(),
     key_view: [KEY_LIST_LUA, lua!("groups", "drain", "envelope", "requests", "key_view")].concat().leak(),
     add_requests: lua!("groups", "drain", "envelope", "requests", "add_requests"),
-    skip: [SKIPS_LUA, lua!("skip")].concat().leak(),
     retained_keys: lua!("retained_keys"),
     poll_retained: POLL_RETAINED_LUA,
     publish: PUBLISH_LUA,

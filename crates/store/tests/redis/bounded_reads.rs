@@ -51,7 +51,7 @@ async fn leaves_junk_in_a_fence_and_a_shard_in_redis() {
     // fence, a sample that includes a large field would make it count as damaged.
     let many_fields =
         "for i = 1, 20000 do redis.call('HSET', KEYS[2], 'owner:' .. i, string.rep('x', 40)) end";
-    let large_fields = "redis.call('HSET', KEYS[2], '', junk, junk, '', 'after:1', junk, 'skip:g', junk) \
+    let large_fields = "redis.call('HSET', KEYS[2], '', junk, junk, '', 'after:1', junk) \
          redis.call('HSET', KEYS[3], 'report', junk, 'keys:0', junk, 'requests', junk)";
     for fill_fence in [many_fields, large_fields] {
         assert_junk_stays_in_redis(fill_fence).await;

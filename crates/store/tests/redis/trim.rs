@@ -207,14 +207,9 @@ async fn does_not_copy_a_large_message_at_rest() {
 async fn destroying_a_group_removes_only_its_mailbox_and_its_fields_of_the_fence() {
     let (server, store) = shard(1);
     server.exec(&["XGROUP", "CREATE", KEY, "billing", "0"]);
-    for field in [
-        "owner:billing",
-        "skip:billing",
-        "retained:billing",
-        "retained-ended:billing",
-        "retained-keys:billing",
-        "skip:mail",
-    ] {
+    for field in
+        ["owner:billing", "retained:billing", "retained-ended:billing", "retained-keys:billing", "owner:mail"]
+    {
         server.exec(&["HSET", FENCE, field, "x"]);
     }
     for group in ["billing", "mail"] {
@@ -222,5 +217,5 @@ async fn destroying_a_group_removes_only_its_mailbox_and_its_fields_of_the_fence
     }
     assert!(store.destroy_group("orders", 0, "billing", Timestamp::MAX).await.unwrap());
     assert_eq!(server.query::<Vec<String>>(&["KEYS", "*:mailbox"]), [mailbox_key("orders", 0, "mail")]);
-    assert_eq!(server.query::<Vec<String>>(&["HKEYS", FENCE]), ["skip:mail"]);
+    assert_eq!(server.query::<Vec<String>>(&["HKEYS", FENCE]), ["owner:mail"]);
 }

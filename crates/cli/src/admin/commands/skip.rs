@@ -23,8 +23,9 @@ use crate::admin::output::shell::shell_command;
 /// Dead-letter pending messages, so that their keys continue.
 ///
 /// Name one message with --shard and --id, or select up to 1000 blocked ones with --key and --error.
-/// They go to STREAM:GROUP:dlq, from where rsc dlq redrive returns them. If a handler is running, its
-/// key continues when that attempt ends. Other groups are not affected.
+/// The consumers move them to STREAM:GROUP:dlq, from where rsc dlq redrive returns them. The skip waits
+/// while a shard is paused or has no consumer. It also waits for a running handler, and has no effect if
+/// that attempt succeeds. Other groups are not affected.
 ///
 /// With --key and --backlog, the consumers dead-letter all of the key's unfinished messages, in order.
 /// Messages that are published afterwards are handled as usual.
@@ -120,17 +121,27 @@ fn describe_one(
     message: &SkippedMessage,
 ) -> Outcome {
     let name = format!("message {} in {}", message.id, shard_key(stream, message.shard_index));
-    let verb = if response.dry_run { "would be" } else { "was" };
-    let mut lines = vec![if message.has_dead_letter {
-        format!("{name} {verb} dead-lettered to {}", response.dead_letter_key)
-    } else {
+    if message.was_handled() {
+        return Outcome::line(format!(
+            "{name} was not skipped, because it was handled first; it has no dead letter"
+        ));
+    }
+    let verb = match (response.dry_run, message.is_acknowledged) {
+        (true, _) => "would be",
+        (false, true) => "was",
+        (false, false) => "will be",
+    };
+    let mut lines = vec![if message.is_deleted {
         format!("{name} {verb} skipped without a dead letter, because it was trimmed or deleted")
+    } else {
+        format!("{name} {verb} dead-lettered to {}", response.dead_letter_key)
     }];
     lines.extend(is_waiting(response, message).then(|| match &message.owner {
         Some(owner) => format!(
-            "- its key continues when member {owner:?} has no handler running for it; restart a member that hangs"
+            "- the skip takes effect when member {owner:?} has no handler running for it, unless that attempt \
+             succeeds; restart a member that hangs"
         ),
-        None => "- its key continues with the shard's next owner".to_owned(),
+        None => "- the skip takes effect with the shard's next owner".to_owned(),
     }));
     if let Some(id) = message.dead_letter_id {
         let redrive = shell_command("dlq redrive", &[stream, group, &id.to_string()], "");
@@ -142,23 +153,28 @@ fn describe_one(
 fn describe_selected(GroupArguments { stream, group }: &GroupArguments, response: &SkipResponse) -> Outcome {
     let SkipResponse { dry_run, dead_letter_key, messages, errors, remaining, .. } = response;
     let total = messages.len() as u64;
-    let would_be = if *dry_run { "would be " } else { "" };
+    let handled = messages.iter().filter(|message| message.was_handled()).count() as u64;
+    let waiting = messages.iter().filter(|message| is_waiting(response, message)).count();
+    let verb = match (dry_run, waiting) {
+        (true, _) => "would be ",
+        (false, 0) => "",
+        (false, _) => "will be ",
+    };
     let mut lines =
-        vec![format!("{} {would_be}dead-lettered to {dead_letter_key}", pluralize(total, "message"))];
+        vec![format!("{} {verb}dead-lettered to {dead_letter_key}", pluralize(total - handled, "message"))];
     lines.extend(error_lines(errors, total));
     let keys: BTreeSet<String> =
         messages.iter().filter_map(|message| message.key.as_ref()).map(key_text).collect();
     if !keys.is_empty() {
         lines.push(format!("- {}: {}", pluralize(keys.len() as u64, "key"), Vec::from_iter(keys).join(", ")));
     }
-    let deleted = messages.iter().filter(|message| !message.has_dead_letter).count();
+    let deleted = messages.iter().filter(|message| message.is_deleted).count();
     if deleted > 0 {
         lines.push(format!("- {deleted} without a dead letter, because the message was trimmed or deleted"));
     }
-    let waiting = messages.iter().filter(|message| is_waiting(response, message)).count();
     if waiting > 0 {
         lines.push(format!(
-            "- {waiting} pending until a running handler returns; restart a member that hangs"
+            "- {waiting} pending until the shard's owner has no handler running for them; restart a member that hangs"
         ));
     }
     if *remaining > 0 {

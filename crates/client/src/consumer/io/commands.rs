@@ -9,11 +9,11 @@ use rsc_consumer_core::{
 use rsc_protocol::GroupKey;
 use rsc_protocol::envelope::{self, dead_letter};
 use rsc_protocol::key_list::page_field;
-use rsc_protocol::key_requests::{KeyRequest, REQUESTS_FIELD};
+use rsc_protocol::key_requests::KeyRequest;
 use rsc_protocol::keys::{dead_letter_key, fence_key, mailbox_key, shard_key};
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::ordering::OWNER_FIELD_PREFIX;
-use rsc_protocol::pending::{REPORT_FIELD, SKIP_FIELD_PREFIX};
+use rsc_protocol::pending::REPORT_FIELD;
 use serde_json::json;
 
 use super::scripts::{self, Script};
@@ -139,24 +139,8 @@ impl Commands {
         self.fence_field(&self.field(OWNER_FIELD_PREFIX))
     }
 
-    pub(super) fn skips(&self) -> Cmd {
-        self.fence_field(&self.field(SKIP_FIELD_PREFIX))
-    }
-
-    pub(super) fn prune_skips(&self) -> Cmd {
-        let mut command = self.script(&scripts::PRUNE_SKIPS, &[&self.fence]);
-        command.arg(self.field(SKIP_FIELD_PREFIX));
-        command
-    }
-
-    pub(super) fn requests(&self) -> Cmd {
-        let mut command = ::redis::cmd("HGET");
-        command.arg(&self.mailbox).arg(REQUESTS_FIELD);
-        command
-    }
-
-    pub(super) fn drop_requests(&self, ended: &[KeyRequest]) -> Cmd {
-        let mut command = self.script(&scripts::DROP_REQUESTS, &[&self.mailbox]);
+    pub(super) fn read_requests(&self, ended: &[KeyRequest]) -> Cmd {
+        let mut command = self.script(&scripts::READ_REQUESTS, &[&self.mailbox]);
         for request in ended {
             command.arg(request.to_string());
         }

@@ -6,7 +6,6 @@ use rsc_protocol::key_list::KeyPage;
 use rsc_protocol::key_requests::{KeyRequest, parse_requests};
 use rsc_protocol::keys::dead_letter_key;
 use rsc_protocol::monitoring::EntryId;
-use rsc_protocol::pending::parse_skips;
 use rsc_protocol::retained::RetainedKeys;
 use rsc_redis::{CommandError, ConnectionRole, KeyHint, WrongTypeError, unexpected};
 
@@ -192,29 +191,16 @@ impl<C: Connection> Shard<'_, C> {
     }
 
     async fn read_requests(&self, ended: &[KeyRequest]) -> Result<Reply, CommandError> {
-        let commands = self.commands;
-        if !ended.is_empty() {
-            self.send(&commands.drop_requests(ended)).await?;
-        }
-        let pipeline = [commands.skips(), commands.requests()];
-        let mut replies = self.pipeline(ConnectionRole::Default, &pipeline).await.into_iter();
-        let mut next_list = || match replies.next().unwrap_or_else(|| Err(CommandError::missing_reply()))? {
-            Value::BulkString(list) => Ok::<_, CommandError>(list),
-            _ => Ok(Vec::new()),
-        };
-        let has_skips = !next_list()?.is_empty();
-        let requests = match next_list() {
-            Err(CommandError::Rejected(error)) if error.code == "WRONGTYPE" => {
-                return Err(wrong_type(&commands.mailbox, "a group's mailbox"));
+        match self.send(&self.commands.read_requests(ended)).await {
+            Ok(Value::BulkString(list)) => {
+                Ok(Reply::Requests(parse_requests(&String::from_utf8_lossy(&list))))
             }
-            list => parse_requests(&String::from_utf8_lossy(&list?)),
-        };
-        if !has_skips {
-            return Ok(Reply::Requests { skipped: Vec::new(), requests });
+            Ok(_) => Err(CommandError::Unknown(unexpected("malformed list of requests"))),
+            Err(CommandError::Rejected(error)) if error.code == "WRONGTYPE" => {
+                Err(wrong_type(&self.commands.mailbox, "a group's mailbox"))
+            }
+            Err(failure) => Err(failure),
         }
-        let skips =
-            rsc_redis::text(self.send(&commands.prune_skips()).await?).map_err(CommandError::Unknown)?;
-        Ok(Reply::Requests { skipped: parse_skips(&skips).into_keys().collect(), requests })
     }
 }
 

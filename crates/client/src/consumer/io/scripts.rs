@@ -3,7 +3,6 @@
 use std::sync::LazyLock;
 
 use rsc_protocol::key_list::KEY_LIST_LUA;
-use rsc_protocol::pending::SKIPS_LUA;
 use rsc_protocol::retained::RETAINED_LUA;
 
 const OWNER: &str = include_str!("lua/owner.lua");
@@ -20,12 +19,10 @@ pub(super) static POLL_RECORDS: Script =
     Script::new(|| join(&[RETAINED_LUA, OWNER, include_str!("lua/poll_records.lua")]));
 pub(super) static UPDATE_RECORD: Script =
     Script::new(|| join(&[RETAINED_LUA, include_str!("lua/update_record.lua")]));
-pub(super) static PRUNE_SKIPS: Script =
-    Script::new(|| join(&[SKIPS_LUA, include_str!("lua/prune_skips.lua")]));
 pub(super) static READ_KEYS: Script = Script::new(|| join(&[include_str!("lua/read_keys.lua")]));
 pub(super) static READ_KEY_LIST: Script =
     Script::new(|| join(&[KEY_LIST_LUA, include_str!("lua/read_key_list.lua")]));
-pub(super) static DROP_REQUESTS: Script = Script::new(|| join(&[include_str!("lua/drop_requests.lua")]));
+pub(super) static READ_REQUESTS: Script = Script::new(|| join(&[include_str!("lua/read_requests.lua")]));
 pub(super) static ADD_DEAD_LETTERS: Script =
     Script::new(|| join(&[include_str!("lua/add_dead_letters.lua")]));
 pub(super) static REMOVE_CONSUMER: Script = Script::new(|| join(&[include_str!("lua/remove_consumer.lua")]));

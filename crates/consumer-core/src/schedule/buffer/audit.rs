@@ -1,6 +1,7 @@
 //! Recounts a buffer's counters and lists from its queues. Only this module reads private fields.
 
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 
 use rsc_protocol::monitoring::EntryId;
 
@@ -44,6 +45,12 @@ pub(in crate::schedule) fn check(buffer: &Buffer, waiting_in: impl Fn(Lane) -> V
     assert_eq!(buffer.queues_lacking_memory, lacking_memory, "counter: queues_lacking_memory");
 
     loaded.iter().map(|slot| slot.entry.position).chain(parked.iter().map(|message| message.id)).collect()
+}
+
+/// Returns the messages of a buffer.
+pub(in crate::schedule) fn ids(buffer: &Buffer) -> BTreeSet<EntryId> {
+    let arriving = buffer.arrivals.iter().map(|(_, arrival)| arrival.id());
+    arriving.chain(buffer.queues.values().flat_map(KeyQueue::ids)).collect()
 }
 
 /// Checks that each list has exactly the queues whose state says so, each once.

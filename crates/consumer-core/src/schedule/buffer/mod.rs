@@ -20,7 +20,7 @@ mod tests;
 
 use std::cmp::Reverse;
 use std::collections::hash_map::Entry;
-use std::collections::{BTreeSet, BinaryHeap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
 use std::hash::BuildHasher;
 use std::sync::Arc;
 use std::time::Duration;
@@ -91,6 +91,8 @@ pub(crate) struct Buffer {
     fresh: BTreeSet<(EntryId, QueueId)>,
     /// The queues that are [`KeyState::Skipping`], in the same order.
     skipping: BTreeSet<(EntryId, QueueId)>,
+    /// The queue of each buffered message that is skipped singly. The message may have left it since.
+    skipped_in: BTreeMap<EntryId, QueueId>,
     /// The changes to the other lanes that the scheduler has yet to apply.
     pub(super) lane_changes: Vec<LaneChange>,
     /// Whether ready queues stay out of their lanes, so that nothing is handed out.
@@ -121,6 +123,7 @@ impl Buffer {
             queues: HashMap::default(),
             fresh: BTreeSet::new(),
             skipping: BTreeSet::new(),
+            skipped_in: BTreeMap::new(),
             lane_changes: Vec::new(),
             is_paused: false,
             timers: BinaryHeap::new(),
@@ -142,6 +145,9 @@ impl Buffer {
     pub(super) fn push(&mut self, key: Option<&[u8]>, slot: Slot) {
         let queue_id = key.map(|key| self.hasher.hash_one(key));
         let id = slot.entry.position;
+        if self.gate.skip_requests.contains_key(&id) {
+            self.skipped_in.insert(id, queue_id);
+        }
         let is_first = self.ledger.pools[Pool::ReadAhead].bytes == 0;
         let fits = is_first || self.ledger.charged_bytes() + slot.entry.size <= self.ledger.share;
         let are_arrivals_parked = matches!(self.arrivals.front(), Some((_, Arrival::Parked(_))));
@@ -380,9 +386,9 @@ impl Buffer {
         self.admit();
     }
 
-    /// Returns whether a message must not start because of an overdue call.
-    pub(crate) fn waits_for_overdue_call(&self, slot: &Slot) -> bool {
-        self.gate.waits_for_overdue_call(slot.entry.key().map(key_hash))
+    /// Returns whether a message must not start after all, because of an overdue call or a skip.
+    pub(crate) fn must_not_start(&self, slot: &Slot) -> bool {
+        self.gate.waits_for_overdue_call(slot.entry.key().map(key_hash)) || self.gate.is_skipped(&slot.entry)
     }
 
     /// See [`KeyQueue::mark_overdue`].
@@ -560,14 +566,6 @@ impl Buffer {
         moving.map(|queue| queue.parked.len()).sum::<usize>() * 2 > self.ledger.parked
     }
 
-    /// Returns the queue that holds `id`, or that `id` is waiting to enter. Searches all queues.
-    pub(super) fn queue_of(&self, id: EntryId) -> Option<QueueId> {
-        if let Some(index) = self.arrival_position(id) {
-            return Some(self.arrivals[index].0);
-        }
-        self.queues.iter().find(|(_, queue)| queue.position(id).is_some()).map(|(queue_id, _)| *queue_id)
-    }
-
     fn arrival_position(&self, id: EntryId) -> Option<usize> {
         self.arrivals.binary_search_by_key(&id, |(_, arrival)| arrival.id()).ok()
     }
@@ -656,6 +654,8 @@ impl Buffer {
             self.ledger.add(slot);
         }
         self.queues = running;
+        // The next read of the requests finds those that Redis has kept.
+        self.gate.skip_requests.clear();
     }
 }
 

@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::BuildHasher;
+use std::sync::Arc;
 use std::time::Duration;
 
 use foldhash::HashSet;
@@ -10,11 +11,20 @@ use rsc_protocol::hash::key_hash;
 use rsc_protocol::key_requests::{BacklogRequest, Disposal};
 use rsc_protocol::monitoring::EntryId;
 
-use super::{Buffer, QueueId};
+use super::{Arrival, Buffer, QueueId};
+use crate::model::retry::Attempts;
 use crate::model::settings::Order;
 use crate::model::watermarks::Admission;
 use crate::schedule::key_queue::KeyQueue;
-use crate::schedule::slot::Slot;
+use crate::schedule::slot::{Failure, Parked, Slot};
+
+/// A message in the buffer.
+#[derive(Clone, Copy)]
+enum Buffered<'a> {
+    HandedOut,
+    Loaded(&'a Slot),
+    Parked(&'a Parked),
+}
 
 impl Buffer {
     /// Ends the delay of each message in `retries` that has had at most the attempts beside it.
@@ -45,24 +55,47 @@ impl Buffer {
     ) {
         self.gate.set_backlog_requests(requests.clone());
         // These may have lost their requests.
-        let mut changed: Vec<QueueId> = self.skipping.iter().map(|(_, queue_id)| *queue_id).collect();
-        let mut delayed = Vec::new();
-        for request in requests {
-            let queue_id = self.queue_for(&request.key);
-            let Some(queue) = self.queues.get(&queue_id) else { continue };
-            let is_covered = queue.first_id().is_some_and(|id| id <= request.last_id)
-                && queue.first_key_hash() == Some(key_hash(&request.key));
-            if is_covered && queue.state().waits_for_time() {
-                delayed.push(queue_id);
-            } else if is_covered && queue.state().lane().is_some() {
-                changed.push(queue_id);
-            }
+        self.reconsider(self.skipping.iter().map(|(_, queue_id)| *queue_id).collect(), now);
+        let has_covered_message = |request: &&BacklogRequest| {
+            self.queues.get(&self.queue_for(Some(&request.key))).is_some_and(|queue| {
+                queue.first_id().is_some_and(|id| id <= request.last_id)
+                    && queue.first_key_hash() == Some(key_hash(&request.key))
+            })
+        };
+        let covered = requests.filter(has_covered_message).map(|request| self.queue_for(Some(&request.key)));
+        self.reconsider(covered.collect(), now);
+    }
+
+    /// Replaces the requests to skip single messages, and takes their keys out of their lanes and delays.
+    ///
+    /// A request stays for as long as its message is in the buffer, because its dead letter may be on its way.
+    pub(crate) fn set_skip_requests(&mut self, requests: BTreeMap<EntryId, String>, now: Duration) {
+        let mut skipped_in = std::mem::take(&mut self.skipped_in);
+        skipped_in.retain(|id, queue_id| self.find(*queue_id, *id).is_some());
+        let known = &mut self.gate.skip_requests;
+        let added: HashSet<EntryId> = requests.keys().copied().filter(|id| !known.contains_key(id)).collect();
+        known.retain(|id, _| skipped_in.contains_key(id));
+        known.extend(requests);
+        self.skipped_in = skipped_in;
+        if added.is_empty() {
+            return;
         }
-        self.end_delays(&delayed, now);
-        for queue_id in changed {
+        // One search finds all new messages, however many they are.
+        let arriving = self.arrivals.iter().map(|(queue_id, arrival)| (arrival.id(), *queue_id));
+        let queued = self.queues.iter().flat_map(|(queue_id, queue)| queue.ids().map(|id| (id, *queue_id)));
+        self.skipped_in.extend(arriving.chain(queued).filter(|(id, _)| added.contains(id)));
+        self.reconsider(self.select(|queue| queue.first_id().is_some_and(|id| added.contains(&id))), now);
+    }
+
+    /// Chooses the state of queues again, after a request to skip their first messages has begun or ended.
+    fn reconsider(&mut self, queue_ids: Vec<QueueId>, now: Duration) {
+        let (delayed, others): (Vec<QueueId>, Vec<QueueId>) =
+            queue_ids.into_iter().partition(|queue_id| self.queues[queue_id].state().waits_for_time());
+        for queue_id in others {
             self.withdraw(queue_id);
             self.reschedule(queue_id);
         }
+        self.end_delays(&delayed, now);
     }
 
     fn end_delays(&mut self, queue_ids: &[QueueId], now: Duration) {
@@ -77,15 +110,78 @@ impl Buffer {
         self.admit();
     }
 
-    /// Returns the oldest messages that wait to be skipped in a way that `is_wanted` accepts.
+    /// Returns the messages to skip singly, each with its requester.
+    pub(crate) fn skip_requests(&self) -> &BTreeMap<EntryId, String> {
+        &self.gate.skip_requests
+    }
+
+    /// Forgets the request to skip a message that is about to be removed.
+    pub(in crate::schedule) fn end_skip_request(&mut self, id: EntryId) {
+        self.gate.skip_requests.remove(&id);
+        self.skipped_in.remove(&id);
+    }
+
+    /// Returns the queue of a message that is skipped singly, if the buffer has it.
+    pub(in crate::schedule) fn queue_of_skipped(&self, id: EntryId) -> Option<QueueId> {
+        self.skipped_in.get(&id).copied().filter(|queue_id| self.find(*queue_id, id).is_some())
+    }
+
+    /// Returns the oldest messages that are skipped singly and are not handed out, with their attempts.
+    ///
+    /// Only a single one can exceed `max_bytes`.
+    pub(crate) fn next_skipped(&self, max_bytes: usize) -> Vec<(EntryId, Attempts)> {
+        let mut batch = Vec::new();
+        let mut bytes = 0;
+        for (id, queue_id) in &self.skipped_in {
+            let (size, attempts) = match self.find(*queue_id, *id) {
+                Some(Buffered::Loaded(slot)) => (slot.entry.size, slot.attempts),
+                Some(Buffered::Parked(parked)) => (parked.size(), parked.attempts()),
+                Some(Buffered::HandedOut) | None => continue,
+            };
+            bytes += size;
+            if bytes > max_bytes && !batch.is_empty() {
+                break;
+            }
+            batch.push((*id, attempts));
+        }
+        batch
+    }
+
+    /// Returns the last error of a message that is skipped singly.
+    pub(crate) fn failure_of_skipped(&self, id: EntryId) -> Option<Arc<Failure>> {
+        match self.find(*self.skipped_in.get(&id)?, id)? {
+            Buffered::Loaded(slot) => slot.failure.clone(),
+            Buffered::Parked(parked) => Some(parked.failed()?.failure),
+            Buffered::HandedOut => None,
+        }
+    }
+
+    /// Finds a message that is in this queue, or waits to enter it.
+    fn find(&self, queue_id: QueueId, id: EntryId) -> Option<Buffered<'_>> {
+        if let Some(queue) = self.queues.get(&queue_id)
+            && let Some(position) = queue.position(id)
+        {
+            return Some(match queue.slots.get(position) {
+                _ if queue.is_handed_out(position) && !mutant!(SkipsRunningMessage) => Buffered::HandedOut,
+                Some(slot) => Buffered::Loaded(slot),
+                None => Buffered::Parked(&queue.parked[position - queue.slots.len()]),
+            });
+        }
+        Some(match &self.arrivals[self.arrival_position(id)?] {
+            (_, Arrival::Loaded(slot)) => Buffered::Loaded(slot),
+            (_, Arrival::Parked(parked)) => Buffered::Parked(parked),
+        })
+    }
+
+    /// Returns the oldest messages of a backlog that is skipped in a way that `is_wanted` accepts.
     ///
     /// They are the first of one queue, and one request covers them. There is at least one, and only a single
     /// one can exceed `max_bytes`.
-    pub(crate) fn next_to_skip(
+    pub(crate) fn next_of_backlog(
         &self,
         is_wanted: impl Fn(&Disposal) -> bool,
         max_bytes: usize,
-    ) -> Option<(QueueId, Vec<Slot>, Disposal)> {
+    ) -> Option<(Vec<Slot>, Disposal)> {
         self.skipping.iter().find_map(|(_, queue_id)| {
             let slots = &self.queues.get(queue_id)?.slots;
             let first = slots.front()?;
@@ -99,13 +195,13 @@ impl Buffer {
                     && slot.admission(&self.gate) == Admission::Start
             });
             let batch = std::iter::once(first).chain(further).cloned().collect();
-            Some((*queue_id, batch, request.disposal.clone()))
+            Some((batch, request.disposal.clone()))
         })
     }
 
     /// Returns whether the buffer has a message that `request` may cover, or waits for one from a former owner.
     pub(crate) fn has_backlog(&self, request: &BacklogRequest) -> bool {
-        let queue_id = self.queue_for(&request.key);
+        let queue_id = self.queue_for(Some(&request.key));
         let first_queued = self.queues.get(&queue_id).and_then(KeyQueue::first_id);
         let mut arrivals = self.arrivals.iter().take_while(|(_, arrival)| arrival.id() <= request.last_id);
         first_queued.is_some_and(|id| id <= request.last_id)
@@ -114,7 +210,7 @@ impl Buffer {
     }
 
     /// Returns the queue that the messages with this key enter.
-    fn queue_for(&self, key: &[u8]) -> QueueId {
-        (self.gate.order == Order::Key).then(|| self.hasher.hash_one(key))
+    pub(in crate::schedule) fn queue_for(&self, key: Option<&[u8]>) -> QueueId {
+        key.filter(|_| self.gate.order == Order::Key).map(|key| self.hasher.hash_one(key))
     }
 }

@@ -100,7 +100,7 @@ fn removes_a_message_wherever_it_waits_but_not_from_a_batch() {
     let mut shard = Shard::new("aaaa-b", Watermarks::default());
     let remove = |shard: &mut Shard, milliseconds| {
         let id = EntryId { milliseconds, sequence: 0 };
-        let queue_id = shard.buffer.queue_of(id).unwrap();
+        let queue_id = shard.buffer.queue_for(shard.messages[milliseconds as usize].entry.key());
         shard.buffer.remove(queue_id, id)
     };
     assert_eq!(remove(&mut shard, 0), Removal::Removed);

@@ -215,10 +215,14 @@ impl World {
     pub(super) fn apply_skips(&mut self, index: usize) {
         let is_in_shard = |number: &Number| self.messages[*number].shard(&self.setup) == index;
         let numbers: Vec<Number> = self.skipped.iter().copied().filter(is_in_shard).collect();
-        let ids: Vec<_> = numbers.into_iter().map(|number| self.messages[number].id(number)).collect();
-        if !ids.is_empty() {
-            let now = self.now;
-            self.update(index, |shard| shard.skip(ids.into_iter(), now));
+        let id_of = |number: Number| self.messages[number].id(number);
+        let requests = numbers.into_iter().map(|number| (id_of(number), String::new())).collect();
+        let now = self.now;
+        self.update(index, |shard| shard.buffer.set_skip_requests(requests, now));
+        for (id, _) in self.shard(index).buffer.next_skipped(usize::MAX) {
+            let number = number_of(id);
+            let entry = self.messages[number].to_entry(number).into();
+            self.update(index, |shard| shard.finish_skipped(&[entry]));
         }
     }
 

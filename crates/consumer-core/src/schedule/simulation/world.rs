@@ -232,9 +232,8 @@ impl World {
 
     fn inject_fault(&mut self) {
         let index = self.rng.random_range(0..self.shards.len());
-        let is_buffered = |number: &&Number| {
-            self.shard(index).buffer.queue_of(self.messages[**number].id(**number)).is_some()
-        };
+        let ids = audit::ids(&self.shard(index).buffer);
+        let is_buffered = |number: &&Number| ids.contains(&self.messages[**number].id(**number));
         let buffered = Vec::from_iter(self.shards[index].pending.iter().filter(is_buffered).copied());
         match self.rng.random_range(0..20) {
             0 => self.update(index, |shard| shard.buffer.set_paused(true)),

@@ -110,7 +110,7 @@ async fn add_deliveries_in(
             continue;
         };
         status.state = Some(MessageState::Pending);
-        status.is_skipped = pending.skips.contains_key(&id);
+        status.is_skipped = pending.skips.contains(&id);
         // A former owner's report still has the last error.
         let own_report = reported.iter().find(|row| row.id == id);
         status.last_error = own_report.and_then(|row| row.last_error.clone());

@@ -60,6 +60,11 @@ impl StreamWorld {
         if request.send_deadline(&session.lease, member_expiry).is_some_and(|deadline| now >= deadline) {
             return self.fail_request(consumer, id, 0, RequestErrorKind::NotSent);
         }
+        if let Request::AddDeadLetters { letters, .. } = &*request {
+            for letter in letters {
+                self.check_skip_waits(consumer, letter.entry.position.milliseconds);
+            }
+        }
         self.transmit(Arrival { consumer, shard, id, request, reply_delay: None });
     }
 

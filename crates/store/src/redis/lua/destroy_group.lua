@@ -16,7 +16,7 @@ redis.call('UNLINK', KEYS[3])
 -- A former owner stays fenced, because an empty field does not name it. A damaged fence has no fields.
 if redis.call('TYPE', KEYS[2]).ok == 'hash' then
   local group = ARGV[1]
-  redis.call('HDEL', KEYS[2], 'owner:' .. group, 'skip:' .. group,
+  redis.call('HDEL', KEYS[2], 'owner:' .. group,
     'retained:' .. group, 'retained-ended:' .. group, 'retained-keys:' .. group)
 end
 return 1

@@ -23,7 +23,7 @@ local newest_pending = cursor and page ~= '' and redis.call('XPENDING', shard, g
 
 local backlog_requests = {}
 for request in string.gmatch(stored_requests(), '[^ ]+') do
-  if string.sub(request, 1, 6) ~= 'retry:' and is_open(request) then
+  if (string.find(request, '^skip:') or string.find(request, '^discard:')) and is_open(request) then
     backlog_requests[#backlog_requests + 1] = request
   end
 end

@@ -1,7 +1,6 @@
 -- Sets a consumer group's cursor and removes some of its pending entries. The deadline prevents a
 -- delayed call from moving the cursor after the shard was granted again.
--- Follows skips.lua.
--- KEYS: 1 shard stream, 2 its fence, 3 the group's mailbox
+-- KEYS: 1 shard stream, 2 the group's mailbox
 -- ARGV: 1 group, 2 deadline in ms of server time, 3 cursor, 4 entries read or '', 5 highest pending
 -- ID to remove
 -- Returns 'too_late', 'more' if pending entries may remain, or 'moved'.
@@ -11,9 +10,6 @@ local time = redis.call('TIME')
 if time[1] * 1000 + math.floor(time[2] / 1000) > tonumber(ARGV[2]) then
   return 'too_late'
 end
--- A damaged fence has no skips.
-local has_fence = redis.call('TYPE', KEYS[2]).ok == 'hash'
-local stored_skips = has_fence and redis.call('HMGET', KEYS[2], 'skip:' .. group)[1]
 -- A no-op write, so that the script also runs at maxmemory. See allow_oom in common.lua.
 redis.call('XACK', key, '', '0-0')
 -- Every call sets the cursor first, so that removing a pending entry never loses a message.
@@ -29,13 +25,8 @@ end
 if #ids > 0 then
   redis.call('XACK', key, group, unpack(ids))
 end
--- A skip that outlived its pending entry would drop the message when it is replayed.
-if stored_skips then
-  local skips = pending_skips(key, group, stored_skips)
-  redis.call('HSET', KEYS[2], 'skip:' .. group, table.concat(skips, ' '))
-end
--- So would a request to skip a backlog. A damaged mailbox has no requests.
-if redis.call('TYPE', KEYS[3]).ok == 'hash' then
-  redis.call('HDEL', KEYS[3], 'requests')
+-- A request to skip would drop the messages when they are replayed. A damaged mailbox has no requests.
+if redis.call('TYPE', KEYS[2]).ok == 'hash' then
+  redis.call('HDEL', KEYS[2], 'requests')
 end
 return #ids == BATCH_SIZE and 'more' or 'moved'

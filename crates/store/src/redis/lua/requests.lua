@@ -25,7 +25,7 @@ end
 -- read the requests, so it never drops the others.
 local function is_open(request)
   local kind, id = string.match(request, '^(%l+):(%d+%-%d+):')
-  if kind == 'retry' then
+  if kind == 'retry' or kind == 'message' then
     return has_pending(id, id)
   elseif cursor and (kind == 'skip' or kind == 'discard') then
     return sortable(cursor) < sortable(id) or has_pending('-', id)
