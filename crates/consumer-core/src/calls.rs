@@ -104,7 +104,6 @@ impl Calls {
         step.now < consumer.membership.expires_at
             && !consumer.is_closed()
             && !self.is_at_overdue_limit(consumer.settings.max_overdue)
-            && !step.process.has_other_lone_call(consumer.id, step.now)
     }
 
     /// Returns, for each shard, the messages whose attempt Redis may count as running.
@@ -286,6 +285,7 @@ impl Calls {
                 shard: sessions.by_shard_id(attempt.taken.shard())?.state.index,
                 key: attempt.taken.slot.entry.key().map(Arc::from),
                 order: settings.order,
+                is_prime_suspect: attempt.call.has_prime_suspect,
             })
         });
         let messages = messages.filter(|_| !mutant!(OverdueKeyFreed)).collect();
@@ -378,6 +378,10 @@ impl Calls {
             self.set_replaced(step, self.replaced + 1);
             if let Some(first) = call.attempts.iter().flatten().next() {
                 report(step, sessions, first, Notice::OverdueCall(Arc::clone(&first.taken.slot.entry)));
+                // The call may never end, and a healthy message can be a prime suspect too.
+                if let Some(session) = sessions.by_shard_id_mut(first.taken.shard()) {
+                    session.context(step).update_shard(|shard| shard.release_turn(first.id()));
+                }
             }
         }
         let overdue = *overdue;
@@ -495,6 +499,10 @@ impl Call {
                     context.process_message(attempt.id()),
                 );
             }
+            // A crash could be that of the overdue call.
+            if attempt.call.has_prime_suspect && step.process.has_overdue_prime_suspect() {
+                attempt.taken.slot.attempts.forget_crashes_as_prime_suspect();
+            }
             attempt.taken.slot.stored_count = StoredCount::Unknown;
             let attempts = &attempt.taken.slot.attempts;
             // A suspect can get its turn after a stop was requested.
@@ -580,14 +588,9 @@ impl From<Cancellation> for Outcome {
 
 /// Takes the next batch from the scheduler. It has at least one attempt.
 fn take_from_scheduler(step: &mut Step<'_>, limits: BatchLimits) -> Option<(CallId, CallAttempts)> {
-    let Step { now, consumer, process, actions } = step;
-    let are_others_idle = process.are_others_idle(consumer.id, *now);
     let mut messages = SmallVec::<[_; 1]>::new();
-    let free_handlers = consumer.idle_handlers + 1;
-    let call =
-        consumer.scheduler.take(limits, free_handlers, are_others_idle, *now, |taken| messages.push(taken));
-    process.set_occupancy(consumer.id, consumer.scheduler.occupancy(*now), actions);
-    let call = call?;
+    let free_handlers = step.consumer.idle_handlers + 1;
+    let call = step.consumer.scheduler.take(limits, free_handlers, step.now, |taken| messages.push(taken))?;
     Some((CallId(call.number), messages.into_iter().map(|taken| Some(Attempt::new(taken, call))).collect()))
 }
 
@@ -642,7 +645,7 @@ fn end_attempt(
         Outcome::Handled => context.note_success(&slot.entry),
         Outcome::Failed { .. } if scope.messages == 1 => context.note_failure(&slot.entry, !had_failed),
         // One crash ends many calls, so it counts only for a message that keeps crashing.
-        Outcome::Crashed(_) if slot.attempts.must_run_alone() => context.note_failure(&slot.entry, true),
+        Outcome::Crashed(_) if slot.attempts.is_prime_suspect() => context.note_failure(&slot.entry, true),
         _ => {}
     }
     session.complete(step, attempt, next);

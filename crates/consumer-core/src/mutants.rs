@@ -13,14 +13,12 @@ pub enum Mutant {
     KeepReadyWhenHeld,
     /// A message that was claimed before its retry is due starts at once.
     StartEarly,
-    /// The timer of a skipped message keeps running.
-    KeepDelayOfRemoved,
     /// A deleted message still counts as parked.
     CountDeleted,
     /// A result does not wake the messages that wait for the queues to empty.
     ForgetWaiting,
-    /// A message that must run alone does not wait for the running ones.
-    StartBesideOthers,
+    /// A prime suspect does not wait for its turn.
+    PrimeSuspectsRunTogether,
     /// Fresh keys always go first.
     FreshFirst,
     /// Batches of retries never grow.

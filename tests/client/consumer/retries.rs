@@ -1,11 +1,13 @@
-//! When a failing message is retried and when it is dead-lettered (protocol: "Retries").
+//! Retries and crashes on a real Redis (protocol: "Retries" and "Crashes").
+//!
+//! `rsc-consumer-core` tests the rules themselves in virtual time.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::FutureExt;
-use rsc_client::consumer::{BoxError, Declined, Delivery, Message, Permanent, Receiver};
+use rsc_client::consumer::{BoxError, Delivery, Message, Permanent, Receiver};
 use rsc_testkit::{Proxy, RedisServer, wait_until};
 
 use crate::support::{
@@ -78,72 +80,6 @@ impl Database {
         assert_eq!(numbers.len(), messages);
         assert!(numbers.is_sorted_by_key(|number| (number % keys as u64, *number)), "{numbers:?}");
     }
-}
-
-#[tokio::test]
-async fn retry_for_outlasts_an_outage_and_a_handoff() {
-    let (redis, daemon, _stream, log) = setup(1).await;
-    add_among_keys(&redis, 200, 20).await;
-    let database = Database::default();
-    let builder = |id| consumer_builder(&daemon, &redis, &log, id).retry_delay(ms(5)).retry_for(HOUR);
-    let first = builder("a").start(database.handler()).await.unwrap();
-    wait_until("all keys fail", async || database.failures.load(Ordering::Relaxed) >= 100).await;
-    first.stop().await;
-    let _second = builder("b").start(database.handler()).await.unwrap();
-    database.recover_after(140).await;
-    database.expect_in_order(200, 20).await;
-    assert_eq!(dead_letters(&redis), [0; 0]);
-}
-
-#[tokio::test]
-async fn retry_for_counts_neither_the_wait_behind_a_key_nor_a_decline() {
-    let (redis, daemon, _stream, log) = setup(1).await;
-    add_keyed(&redis, ["a", "a", "b"]).await;
-    let seen = log.clone();
-    let has_declined = AtomicBool::new(false);
-    let handler = move |message: Message| {
-        seen.record_delivery(&message);
-        let result: Result<(), BoxError> = match (number(&message), message.delivery_count()) {
-            (2, 2) if !has_declined.swap(true, Ordering::Relaxed) => Err(Declined::after(ms(2_000)).into()),
-            (0, _) | (_, 1) | (2, 2) => Err("out of stock".into()),
-            _ => Ok(()),
-        };
-        std::future::ready(result)
-    };
-    let builder = consumer_builder(&daemon, &redis, &log, "a");
-    let started = Instant::now();
-    let _consumer = builder.max_retry_delay(ms(20)).retry_for(ms(1_900)).start(handler).await.unwrap();
-    wait_until("a message is dead-lettered", async || !dead_letters(&redis).is_empty()).await;
-    assert!(started.elapsed() >= ms(1_900));
-    wait_until_acked(&redis, 1).await;
-    assert_eq!(dead_letters(&redis), [0]);
-}
-
-#[tokio::test]
-async fn frequent_handoffs_keep_the_delays_and_do_not_postpone_the_limit() {
-    let (redis, daemon, _stream, log) = setup(1).await;
-    add_keyed(&redis, ["a"]).await;
-    let failed_at = Arc::new(Mutex::new(Vec::new()));
-    // Each consumer sees one failure. The delays are at least 0.16, 0.32 and 0.64 s.
-    for life in 1..=4 {
-        let times = Arc::clone(&failed_at);
-        let handler = move |_| {
-            times.lock().unwrap().push(Instant::now());
-            std::future::ready(Err::<(), _>("out of stock"))
-        };
-        let builder = consumer_builder(&daemon, &redis, &log, &format!("life-{life}"));
-        let consumer = builder.retry_delay(ms(200)).retry_for(ms(1_050)).start(handler).await.unwrap();
-        wait_until("the handler fails", async || {
-            failed_at.lock().unwrap().len() >= life || !dead_letters(&redis).is_empty()
-        })
-        .await;
-        consumer.stop().await;
-    }
-    assert_eq!(dead_letters(&redis), [0]);
-    let failed_at = failed_at.lock().unwrap();
-    let delays: Vec<Duration> = failed_at.windows(2).map(|pair| pair[1] - pair[0]).collect();
-    assert!(delays.iter().sum::<Duration>() >= ms(1_050), "{delays:?}");
-    assert!(delays.iter().zip([155, 315, 635]).all(|(delay, least)| *delay >= ms(least)), "{delays:?}");
 }
 
 #[tokio::test]
@@ -228,24 +164,6 @@ mod exclusive {
     }
 }
 
-#[tokio::test]
-async fn batch_is_halved_until_the_faulty_messages_are_alone() {
-    let (redis, daemon, _stream, log) = setup(1).await;
-    add_among_keys(&redis, 1_000, 1_000).await;
-    let calls = Arc::new(AtomicUsize::new(0));
-    let counted = Arc::clone(&calls);
-    let handler = move |batch: Vec<Message>| {
-        counted.fetch_add(1, Ordering::Relaxed);
-        let is_faulty = batch.iter().any(|message| number(message) % 400 == 7);
-        std::future::ready(if is_faulty { Err(Permanent::new("unknown product")) } else { Ok(()) })
-    };
-    let _consumer = consumer_builder(&daemon, &redis, &log, "a").start_batched(100, handler).await.unwrap();
-    wait_until("the faulty messages are dead-lettered", async || dead_letters(&redis).len() >= 3).await;
-    wait_until_acked(&redis, 1).await;
-    assert_eq!(dead_letters(&redis), [7, 407, 807]);
-    assert!(calls.load(Ordering::Relaxed) < 150, "{calls:?}");
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn receiver_that_never_waits_gets_its_retries() {
     let (redis, daemon, _stream, log) = setup(1).await;
@@ -320,17 +238,6 @@ mod crashes {
     }
 
     #[tokio::test]
-    async fn only_the_messages_that_crash_the_process_are_dead_lettered() {
-        let (redis, daemon, _stream, log) = setup_with(1, short_lease).await;
-        add_among_keys(&redis, 160, 160).await;
-        let builder = || consumer_builder(&daemon, &redis, &log, "a").max_deliveries(3);
-        let is_done = async || dead_letters(&redis).len() >= 8 && pending_entries(&redis, 0).await.is_empty();
-        let crashes = crash_loop(&redis, builder, |number| number % 20 == 3, is_done).await;
-        assert_eq!(dead_letters(&redis), Vec::from_iter((3..160).step_by(20)));
-        assert!(crashes <= 5 * 8, "{crashes}");
-    }
-
-    #[tokio::test]
     async fn retry_for_gives_up_after_five_crashes() {
         let (redis, daemon, _stream, log) = setup_with(1, short_lease).await;
         add_among_keys(&redis, 20, 20).await;
@@ -357,28 +264,18 @@ mod crashes {
         assert_eq!(pending.blocked_keys, 1);
     }
 
-    /// The lease outlasts the test, so a message that is caught in two crashes is never handled.
-    #[tokio::test]
-    async fn second_crash_delays_only_its_cause() {
-        let (redis, daemon, _stream, log) = setup(1).await;
-        add_among_keys(&redis, 12, 12).await;
-        let builder = || consumer_builder(&daemon, &redis, &log, "a");
-        let is_done = async || matches!(&pending_entries(&redis, 0).await[..], [(_, name, _)] if name.contains(":waiting-2"));
-        assert_eq!(crash_loop(&redis, builder, |number| number == 0, is_done).await, 2);
-    }
-
     /// Stores an attempt of a consumer that no longer exists, whose wait is over.
-    fn add_suspect(redis: &RedisServer, id: &str, name: &str) {
-        redis.exec(&["XCLAIM", "orders:0", "g", name, "0", id, "FORCE", "IDLE", "300000", "RETRYCOUNT", "5"]);
-        redis.exec(&["XGROUP", "SETID", "orders:0", "g", id]);
+    fn add_suspect(redis: &RedisServer, shard: &str, id: &str, name: &str) {
+        redis.exec(&["XCLAIM", shard, "g", name, "0", id, "FORCE", "IDLE", "300000", "RETRYCOUNT", "5"]);
+        redis.exec(&["XGROUP", "SETID", shard, "g", id]);
     }
 
     #[tokio::test]
     async fn crashes_are_blamed_on_a_message_only_if_others_have_succeeded() {
         let (redis, daemon, _stream, log) = setup_with(1, short_lease).await;
         let ids = add_keyed(&redis, ["fatal", "in an outage"]).await;
-        add_suspect(&redis, &ids[0], "dead:running-4-4-1");
-        add_suspect(&redis, &ids[1], "dead:waiting-5-5");
+        add_suspect(&redis, "orders:0", &ids[0], "dead:running-4-4-1");
+        add_suspect(&redis, "orders:0", &ids[1], "dead:waiting-5-5");
         let builder = consumer_builder(&daemon, &redis, &log, "a").retry_for(HOUR);
         let receiver = builder.subscribe().await.unwrap();
         let delivery = receiver.receive(10).await.unwrap().remove(0);
@@ -388,31 +285,23 @@ mod crashes {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn suspect_runs_alone_among_all_streams_of_the_process() {
+    async fn prime_suspects_take_turns_among_all_streams_of_the_process() {
         let (redis, daemon, _stream, log) = setup(1).await;
         Stream::create(&daemon.api(), "other", 1, &["g"]).await;
-        let add_other = |key: &str| redis.exec(&["XADD", "other:0", "*", "rsc-key", key]);
-        let other = consumer_builder(&daemon, &redis, &log, "a").stream("other").subscribe().await.unwrap();
-        add_other("running");
-        let running = other.receive(1).await.unwrap().remove(0);
-
-        let ids = add_keyed(&redis, ["suspect"]).await;
-        add_suspect(&redis, &ids[0], "dead:waiting-3-3");
+        let ids = add_keyed(&redis, ["first suspect"]).await;
+        add_suspect(&redis, "orders:0", &ids[0], "dead:waiting-3-3");
         let orders = consumer_builder(&daemon, &redis, &log, "a").subscribe().await.unwrap();
-        let wait_until_buffered = async |receiver: &Receiver| {
-            let shards = async || receiver.consumer().health().await.shards;
-            wait_until("it is read", async || shards().await.iter().any(|shard| shard.in_flight > 0)).await;
-        };
-        wait_until_buffered(&orders).await;
-        assert!(tokio::time::timeout(ms(200), orders.receive(1)).await.is_err());
-        running.ack().unwrap();
-        let suspect = orders.receive(1).await.unwrap().remove(0);
+        let first = orders.receive(1).await.unwrap().remove(0);
 
-        add_other("next");
-        wait_until_buffered(&other).await;
-        assert!(tokio::time::timeout(ms(200), other.receive(1)).await.is_err());
-        suspect.ack().unwrap();
-        assert_eq!(other.receive(1).await.unwrap()[0].key_text(), Some("next"));
+        let add_other = |key: &str| redis.query::<String>(&["XADD", "other:0", "*", "rsc-key", key]);
+        add_suspect(&redis, "other:0", &add_other("second suspect"), "dead:waiting-3-3");
+        add_other("healthy");
+        let other = consumer_builder(&daemon, &redis, &log, "a").stream("other").subscribe().await.unwrap();
+        let healthy = other.receive(1).await.unwrap().remove(0);
+        assert_eq!(healthy.key_text(), Some("healthy"));
+        assert!(tokio::time::timeout(ms(500), other.receive(1)).await.is_err());
+        first.ack().unwrap();
+        assert_eq!(other.receive(1).await.unwrap()[0].key_text(), Some("second suspect"));
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -420,11 +309,17 @@ mod crashes {
         let (redis, daemon, _stream, log) = setup(1).await;
         let ids = add_keyed(&redis, ["a", "b"]).await;
         for id in &ids {
-            add_suspect(&redis, id, "dead:waiting-3-3");
+            add_suspect(&redis, "orders:0", id, "dead:waiting-3-3");
         }
         let receiver = consumer_builder(&daemon, &redis, &log, "a").subscribe().await.unwrap();
         wait_until("both are claimed", async || {
-            receiver.consumer().health().await.shards.first().is_some_and(|shard| shard.in_flight == 2)
+            receiver
+                .consumer()
+                .health()
+                .await
+                .shards
+                .first()
+                .is_some_and(|shard| shard.in_flight + shard.parked == 2)
         })
         .await;
         let _delivery = poll(&receiver).await;

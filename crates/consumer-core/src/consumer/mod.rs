@@ -67,7 +67,7 @@ impl ConsumerCore {
             if !has_refused_handler && calls.may_start(step) {
                 step.actions.push(Action::WakeHandler);
             } else {
-                // Several waits of the scheduler and the process end with time.
+                // Several waits of the scheduler end with time.
                 ask_again_at.get_or_insert(now + RECHECK_INTERVAL);
             }
         }
@@ -101,6 +101,11 @@ fn apply(step: &mut Step<'_>, sessions: &mut Sessions, calls: &mut Calls, event:
         Event::Tick => {
             step.consumer.scheduler.end_timed_out(step.now);
             sessions.touch_due(step);
+            if let Some((consumer, session)) = step.process.prime_suspects.current()
+                && consumer == step.consumer.id
+            {
+                step.consumer.touch(session);
+            }
             if step.consumer.next_idle_check() <= step.now {
                 step.consumer.idle_checks.checked_at = step.now;
                 sessions.end_longest_wait(step);

@@ -46,6 +46,8 @@ pub enum Request {
     /// Lists up to `count` pending messages in the range `(after, last]` that have been idle for
     /// `min_idle`. `Pending`.
     ListPending { after: EntryId, last: EntryId, min_idle: Duration, count: usize },
+    /// Counts the group's pending messages. `PendingCount`.
+    CountPending,
     /// Lists those of the messages that are pending. There may be none to look up. `Pending`.
     LookUpPending(Vec<EntryId>),
     /// Claims those of the messages that are pending and exist, in any order. `Entries`.
@@ -150,6 +152,7 @@ pub enum Reply {
     WaitEnded(WaitEnd),
     /// In ID order.
     Pending(Vec<PendingEntry>),
+    PendingCount(usize),
     Entries(Vec<Entry>),
     /// An entry [without its payload](Entry::without_payload) for each of the first messages, and for at
     /// least one. It is `None` if the message is deleted, has no key or is meant for another group.

@@ -13,11 +13,11 @@ use rsc_protocol::backoff::Backoff;
 const CRASHES_UNTIL_WAIT: u16 = 2;
 /// That wait doubles with each further crash, up to this.
 const MAX_CRASH_WAIT: Duration = Duration::from_secs(300);
-/// A message runs alone after this many crashes in a row.
-const CRASHES_UNTIL_ALONE: u16 = 3;
-/// A message is blamed for this many crashes while it ran alone, so that one crash with another cause is
-/// not enough.
-const LONE_CRASHES_UNTIL_BLAME: u16 = 2;
+/// A message is a [prime suspect](Attempts::is_prime_suspect) after this many crashes in a row.
+const CRASHES_UNTIL_PRIME_SUSPECT: u16 = 3;
+/// A prime suspect is blamed after this many further crashes, so that one crash with another cause is not
+/// enough.
+const CRASHES_UNTIL_BLAME: u16 = 2;
 /// Of the attempts in a row that a requested stop ends, this one and all later ones count as crashes. A
 /// message can be the reason why a health check restarts its process.
 const STOPS_UNTIL_CRASH: u16 = 10;
@@ -110,15 +110,24 @@ impl Attempts {
         }
     }
 
-    /// Returns whether nothing else may run beside the next attempt, so that a crash can be blamed on it.
-    pub(crate) fn must_run_alone(&self) -> bool {
-        self.crashes >= CRASHES_UNTIL_ALONE
+    /// Returns whether the message's further crashes count towards its blame.
+    ///
+    /// A process runs one such message at a time. A message that crashes every attempt has been in at least
+    /// as many crashes as any bystander, so a bystander that has become a prime suspect is safe from it.
+    pub(crate) fn is_prime_suspect(&self) -> bool {
+        self.crashes >= CRASHES_UNTIL_PRIME_SUSPECT
     }
 
-    /// Returns whether the message has crashed the process often enough to be blamed, while it ran alone
-    /// and after its first `earlier_crashes`.
-    fn has_crashed_alone_since(&self, earlier_crashes: u16) -> bool {
-        self.crashes.saturating_sub(earlier_crashes.max(CRASHES_UNTIL_ALONE)) >= LONE_CRASHES_UNTIL_BLAME
+    /// Keeps a crash of the next attempt from counting towards the message's blame.
+    pub(crate) fn forget_crashes_as_prime_suspect(&mut self) {
+        self.crashes = self.crashes.min(CRASHES_UNTIL_PRIME_SUSPECT - 1);
+        self.others_succeed_since = None;
+    }
+
+    /// Returns whether the message has crashed the process often enough to be blamed, as a prime suspect and
+    /// after its first `earlier_crashes`.
+    fn is_to_blame_since(&self, earlier_crashes: u16) -> bool {
+        self.crashes.saturating_sub(earlier_crashes.max(CRASHES_UNTIL_PRIME_SUSPECT)) >= CRASHES_UNTIL_BLAME
     }
 
     /// Returns for how much longer the message takes turns with other suspects, whose last attempts also
@@ -209,12 +218,12 @@ impl RetryPolicy {
 
     /// Returns whether to dead-letter a message because of its crashes.
     ///
-    /// That implies that it [ran alone](Attempts::must_run_alone) in the last of them.
+    /// That implies that it was a [prime suspect](Attempts::is_prime_suspect) in the last of them.
     pub(crate) fn gives_up_after_crash(&self, attempts: &Attempts) -> bool {
-        if !attempts.has_crashed_alone_since(0) {
+        if !attempts.is_to_blame_since(0) {
             return false;
         }
-        if attempts.others_succeed_since.is_some_and(|since| attempts.has_crashed_alone_since(since.get())) {
+        if attempts.others_succeed_since.is_some_and(|since| attempts.is_to_blame_since(since.get())) {
             return self.has_limit();
         }
         // The cause may be an outage, which `retry_for` is there to outlast.
@@ -269,10 +278,10 @@ mod tests {
     fn crash_waits(policy: &RetryPolicy, mut attempts: Attempts, others_succeed: bool) -> Vec<Duration> {
         let mut waits = Vec::new();
         while waits.len() < 500 && !policy.gives_up_after_crash(&attempts) {
-            let ran_alone = attempts.must_run_alone();
+            let was_prime_suspect = attempts.is_prime_suspect();
             attempts.set_others_succeed(others_succeed);
             attempts.record(AttemptEnd::Crashed);
-            assert!(ran_alone || !policy.gives_up_after_crash(&attempts), "{policy:?}: {attempts:?}");
+            assert!(was_prime_suspect || !policy.gives_up_after_crash(&attempts), "{policy:?}: {attempts:?}");
             waits.push(policy.delay_after(&attempts));
         }
         waits

@@ -23,9 +23,8 @@ pub(super) struct Batch {
     longest_key_time: Duration,
     /// Whether one of its messages was in a batch that was not handled.
     pub(super) has_retries: bool,
-    /// Whether the first message on offer must run alone. The batch is empty unless it may.
-    pub(super) needs_to_run_alone: bool,
-    may_run_alone: bool,
+    /// Whether its only message is a [prime suspect](Slot::is_prime_suspect).
+    pub(super) has_prime_suspect: bool,
     /// The size that every batch of retries may have, however small their own limits are.
     retry_size: usize,
     /// Whether its messages have [`StoredCount::Started`].
@@ -33,7 +32,7 @@ pub(super) struct Batch {
 }
 
 impl Batch {
-    pub(super) fn new(limits: BatchLimits, retry_size: usize, may_run_alone: bool) -> Self {
+    pub(super) fn new(limits: BatchLimits, retry_size: usize) -> Self {
         Batch {
             limits,
             len: 0,
@@ -42,8 +41,7 @@ impl Batch {
             expected_time: Duration::ZERO,
             longest_key_time: Duration::ZERO,
             has_retries: false,
-            needs_to_run_alone: false,
-            may_run_alone,
+            has_prime_suspect: false,
             retry_size,
             is_started: false,
         }
@@ -73,10 +71,9 @@ impl Batch {
         let max_size = match slot.isolation {
             // The next message of its key must wait until the dead letter is stored.
             _ if slot.is_final() => 1,
-            _ if !slot.attempts.takes_turns_for(now).is_zero() => 1,
+            _ if slot.is_prime_suspect() || !slot.attempts.takes_turns_for(now).is_zero() => 1,
             Isolation::None => usize::MAX,
             Isolation::BatchOf(size) => size.max(self.retry_size),
-            Isolation::Alone => 1,
         };
         let max_size = max_size.min(self.limits.messages);
         // A receiver that never waits for Redis gets a started message only if it comes without others.
@@ -85,20 +82,12 @@ impl Batch {
         if self.len >= max_size || (self.len > 0 && !fits_others) {
             return false;
         }
-        self.needs_to_run_alone = slot.isolation == Isolation::Alone;
-        if self.waits_to_run_alone() {
-            return false;
-        }
+        self.has_prime_suspect = slot.is_prime_suspect();
         self.len += 1;
         self.bytes += slot.entry.size;
         self.limits.messages = max_size;
         self.is_started = is_started;
         self.has_retries |= slot.isolation != Isolation::None;
         true
-    }
-
-    /// Returns whether the batch stays empty because its message waits for the running ones.
-    pub(super) fn waits_to_run_alone(&self) -> bool {
-        self.needs_to_run_alone && !self.may_run_alone
     }
 }

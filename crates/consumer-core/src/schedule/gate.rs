@@ -73,6 +73,9 @@ pub(super) struct Gate {
     backlog_requests: BTreeMap<Vec<u8>, Vec<BacklogRequest>>,
     /// The messages to skip singly, each with its requester.
     pub(super) skip_requests: BTreeMap<EntryId, String>,
+    /// The [prime suspect](super::slot::Slot::is_prime_suspect) that has the process's turn, if it is in this
+    /// shard.
+    pub(super) suspect_with_turn: Option<EntryId>,
     pub(super) order: Order,
 }
 

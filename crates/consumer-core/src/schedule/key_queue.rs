@@ -38,8 +38,6 @@ pub(super) enum NextStep {
     Nothing,
     /// The queue is empty.
     Remove,
-    /// The key is blocked until this time.
-    RetryAt(Duration),
     /// The key is ready, and this is its first message.
     Join(Lane, EntryId),
 }
@@ -51,6 +49,8 @@ pub(super) struct KeyQueue {
     pub(super) listed_in: Option<Pool>,
     /// The pool among whose [windows](super::ledger::Usage::windows) the buffer has counted this one's.
     pub(super) counted_in: Option<Pool>,
+    /// Whether the buffer has put this queue on its list of those that have changed since the last report.
+    pub(super) is_changed: bool,
     /// False once the key has been blocked, held or in another lane. It lasts until the queue is empty.
     pub(super) is_fresh: bool,
     /// Whether no message has finished since the key was last blocked or held.
@@ -81,6 +81,7 @@ impl KeyQueue {
             state: KeyState::Queued(Wait::Payload),
             listed_in: None,
             counted_in: None,
+            is_changed: false,
             is_fresh: true,
             has_just_waited: false,
             backlog_time,
@@ -213,7 +214,7 @@ impl KeyQueue {
 
     /// Returns whether the key has parked messages, and is neither blocked nor held.
     pub(super) fn needs_window(&self) -> bool {
-        let is_waiting = self.state.waits_for_time() || self.state.is_held();
+        let is_waiting = self.state.is_blocked() || self.state.is_held();
         !self.parked.is_empty() && !is_waiting
     }
 
@@ -244,8 +245,16 @@ impl KeyQueue {
         if let Some(first) = self.slots.front().filter(|slot| slot.is_early && !mutant!(StartEarly)) {
             let due = first.attempts.retry_at;
             self.park_all(ledger);
-            self.wait_for(Wait::Time);
-            return NextStep::RetryAt(due);
+            self.wait_for(Wait::Time(due));
+            return NextStep::Nothing;
+        }
+        let lacks_turn =
+            |first: &Slot| first.is_prime_suspect() && gate.suspect_with_turn != Some(first.entry.position);
+        if self.slots.front().is_some_and(lacks_turn) && !mutant!(PrimeSuspectsRunTogether) {
+            // The turn can be far away, and other retries need the memory.
+            self.park_all(ledger);
+            self.wait_for(Wait::SuspectTurn);
+            return NextStep::Nothing;
         }
         let lane = self.lane();
         if lane != Lane::Fresh {
@@ -372,17 +381,19 @@ impl KeyQueue {
     ///
     /// A message moves to `finished` only after all earlier ones. If one of those is retried, the
     /// message is handed out again after it, whatever its own result was.
-    ///
-    /// Returns the delay before the first message is retried, if this result starts one.
     pub(super) fn settle(
         &mut self,
         settlement: Settlement,
+        now: Duration,
         ledger: &mut Ledger,
         finished: &mut Vec<EntryId>,
-    ) -> Option<Duration> {
+    ) {
         let Settlement { slot, disposition, handler_time } = settlement;
         let mut taken = self.slots.iter_mut().zip(&mut self.taken);
-        let (stored, result) = taken.find(|(stored, _)| stored.entry.position == slot.entry.position)?;
+        let Some((stored, result)) = taken.find(|(stored, _)| stored.entry.position == slot.entry.position)
+        else {
+            return;
+        };
         self.last_message_time = handler_time;
         self.last_call += handler_time;
         if !slot.is_retry() {
@@ -391,8 +402,7 @@ impl KeyQueue {
         *stored = Slot { pool: stored.pool, ..slot };
         *result = Some(disposition);
         if self.discards_results {
-            self.discard_if_settled(ledger);
-            return None;
+            return self.discard_if_settled(ledger);
         }
         while self.taken.front() == Some(&Some(Disposition::Ack))
             && let Some(slot) = self.slots.pop_front()
@@ -403,19 +413,15 @@ impl KeyQueue {
             self.note_progress();
         }
         if self.taken.contains(&None) {
-            return None;
+            return;
         }
         let first_result = self.taken.drain(..).next().flatten();
         match first_result {
             Some(Disposition::Retry(delay)) if !delay.is_zero() => {
                 self.park_all(ledger);
-                self.wait_for(Wait::Time);
-                Some(delay)
+                self.wait_for(Wait::Time(now.saturating_add(delay)));
             }
-            _ => {
-                self.unschedule();
-                None
-            }
+            _ => self.unschedule(),
         }
     }
 
@@ -447,7 +453,7 @@ impl KeyQueue {
         let free = self.window_len(size, ledger).saturating_sub(self.slots.len());
         // Wait until half of the window is free, to keep fetches large.
         let is_half_free = free * 2 >= self.window.min(ledger.window_limit(self.pool(), size));
-        let is_due = is_half_free && !self.state.waits_for_time();
+        let is_due = is_half_free && !self.state.is_blocked();
         let count = if is_due { free } else { 0 };
         self.parked.iter().take(count).take_while(|parked| parked.admission(gate) == Admission::Start)
     }
@@ -456,7 +462,7 @@ impl KeyQueue {
     pub(super) fn load(&mut self, slot: Slot, pool: Pool, ledger: &mut Ledger) {
         let is_next = self.parked.front().is_some_and(|parked| parked.id == slot.entry.position);
         let has_room = pool == self.pool() && self.slots.len() < self.window;
-        let is_wanted = is_next && has_room && !self.state.waits_for_time();
+        let is_wanted = is_next && has_room && !self.state.is_blocked();
         if is_wanted && let Some(parked) = self.parked.pop_front() {
             self.slots.push_back(ledger.unpark(parked, slot, pool));
             if self.parked.is_empty() {

@@ -39,8 +39,10 @@ pub(super) enum HeldBy {
 /// The next thing that a key needs before it can run. It gets them in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Wait {
-    /// The end of its delay.
-    Time,
+    /// The end of its delay, at this time.
+    Time(Duration),
+    /// The process's turn for prime suspects.
+    SuspectTurn,
     /// Its first message in memory.
     Payload,
     /// A free handler, for which it waits in this lane.
@@ -61,7 +63,9 @@ impl KeyState {
     pub(super) fn waiting(wait: Wait, last_attempt: LastAttempt) -> Self {
         match (last_attempt, wait) {
             (LastAttempt::Failed, _) => KeyState::Failing(wait),
-            (LastAttempt::Declined, _) | (LastAttempt::Inconclusive, Wait::Time) => KeyState::Delayed(wait),
+            (LastAttempt::Declined, _) | (LastAttempt::Inconclusive, Wait::Time(_) | Wait::SuspectTurn) => {
+                KeyState::Delayed(wait)
+            }
             (LastAttempt::Inconclusive, Wait::Payload | Wait::Handler(_)) => KeyState::Queued(wait),
         }
     }
@@ -79,12 +83,13 @@ impl KeyState {
     pub(super) fn lane(self) -> Option<Lane> {
         match self.wait()? {
             Wait::Handler(lane) => Some(lane),
-            Wait::Time | Wait::Payload => None,
+            Wait::Time(_) | Wait::SuspectTurn | Wait::Payload => None,
         }
     }
 
-    pub(super) fn waits_for_time(self) -> bool {
-        self.wait() == Some(Wait::Time)
+    /// Returns whether the key waits for its time or for a turn. All of its messages are then parked.
+    pub(super) fn is_blocked(self) -> bool {
+        matches!(self.wait(), Some(Wait::Time(_) | Wait::SuspectTurn))
     }
 
     pub(super) fn is_held(self) -> bool {

@@ -5,8 +5,9 @@ use rsc_protocol::monitoring::EntryId;
 use super::slot::{Parked, PerPool, Pool, Slot};
 use crate::model::retry::Attempts;
 
-/// A queue with parked messages needs about as much memory as this many of them.
-const QUEUE_WEIGHT: usize = 10;
+/// A key with parked messages counts as at least this many of them, because its queue and its rows in the
+/// reports need much more memory than an ID.
+const QUEUE_WEIGHT: usize = 5;
 
 /// The messages of one [`Pool`].
 #[derive(Clone, Copy, Debug, Default)]
@@ -54,7 +55,7 @@ impl Ledger {
 
     /// Returns what the shard counts towards the consumer's limit on parked messages.
     pub(super) fn parked_weight(&self) -> usize {
-        self.parked + self.parked_queues * QUEUE_WEIGHT
+        self.parked.max(self.parked_queues * QUEUE_WEIGHT)
     }
 
     /// Returns the bytes for all windows. The rest is for reading ahead.

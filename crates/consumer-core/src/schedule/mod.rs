@@ -18,6 +18,7 @@
 //! | [`key_state`] | What a key waits for |
 //! | [`lane`] | Which lane's turn it is |
 //! | [`rotation`], [`fair_queue`] | Which key's turn it is within a lane |
+//! | [`turns`] | Which suspect of a crash may run |
 
 mod batch;
 mod buffer;
@@ -35,13 +36,15 @@ mod shard;
 #[cfg(test)]
 mod simulation;
 mod slot;
+mod turns;
 
-pub(crate) use self::buffer::{FetchPlan, QueueId};
+pub(crate) use self::buffer::{FetchPlan, PageChange, QueueId};
 pub(crate) use self::gate::{OverdueKeys, RetainedMessages};
 pub(crate) use self::retained_call::CallResult;
 pub(crate) use self::running::StartedBatch;
-pub(crate) use self::scheduler::{Occupancy, ReadPlan, Scheduler, Taken};
+pub(crate) use self::scheduler::{ReadPlan, Scheduler, Taken};
 pub use self::shard::Progress;
 pub(crate) use self::shard::Shard;
 pub use self::slot::FailedMessage;
 pub(crate) use self::slot::{Disposition, FailingTime, Failure, Isolation, Slot, StoredCount};
+pub(crate) use self::turns::Turns;

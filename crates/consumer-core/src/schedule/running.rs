@@ -20,8 +20,8 @@ pub(crate) struct StartedBatch {
     messages: usize,
     /// Whether one of its messages was in a batch that was not handled.
     pub(crate) has_retries: bool,
-    /// Whether nothing else starts until it has ended.
-    pub(crate) is_alone: bool,
+    /// Whether its only message was a prime suspect when it was handed out.
+    pub(crate) has_prime_suspect: bool,
 }
 
 impl StartedBatch {
@@ -94,20 +94,6 @@ impl RunningBatches {
         self.handlers = Handlers::new(concurrency);
     }
 
-    pub(super) fn is_empty(&self) -> bool {
-        self.running.is_empty()
-    }
-
-    /// Returns whether a call is running beside which nothing may start.
-    pub(super) fn has_lone_call(&self) -> bool {
-        self.running.first_key_value().is_some_and(|(_, running)| running.call.is_alone)
-    }
-
-    /// Returns when the newest running call started.
-    pub(super) fn newest_start(&self) -> Option<Duration> {
-        self.running.last_key_value().map(|(_, running)| running.call.started_at)
-    }
-
     /// Notes that this many receivers are asking for messages.
     pub(super) fn observe_receivers(&mut self, receivers: usize, now: Duration) {
         let Handlers::Observed(observation) = &mut self.handlers else { return };
@@ -145,7 +131,7 @@ impl RunningBatches {
             expected_time: batch.expected_time,
             messages: batch.len,
             has_retries: batch.has_retries,
-            is_alone: batch.needs_to_run_alone,
+            has_prime_suspect: batch.has_prime_suspect,
         };
         self.running.insert(call.number, RunningBatch { call, unsettled: batch.len });
         self.retries += usize::from(lane == Lane::Retry);
@@ -169,7 +155,7 @@ impl RunningBatches {
 
     /// Ends and returns a call that has run for `timeout`, if there is one.
     ///
-    /// A handler that never returns must stop neither the retries nor a message that has to run alone.
+    /// A handler that never returns must not stop the retries.
     pub(super) fn end_timed_out(&mut self, timeout: Duration, now: Duration) -> Option<StartedBatch> {
         let (number, oldest) = self.running.first_key_value()?;
         if oldest.call.elapsed(now) < timeout {

@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use super::batch::{Batch, SLOW_CALL};
 use super::buffer::{FetchPlan, LaneChange, QueueId};
-use super::fair_queue::{FairQueue, Start, Turn};
+use super::fair_queue::{FairQueue, Turn};
 use super::key_queue::Settlement;
 use super::lane::{BacklogTurns, Debts, Lane, PerLane};
 use super::rotation::Rotation;
 use super::running::{RunningBatches, StartedBatch};
 use super::shard::Shard;
-use super::slot::{Disposition, Failure, Pool, Slot, StoredCount};
+use super::slot::{Disposition, Failure, Pool, Slot};
 use crate::model::ids::ShardId;
 use crate::model::settings::{BatchLimits, Settings};
 use crate::model::watermarks::Watermarks;
@@ -23,10 +23,6 @@ use crate::model::watermarks::Watermarks;
 const MAX_PARKED: usize = 1_000_000;
 /// The part of that limit that is divided equally among the shards. Any shard may use the rest.
 const RESERVED_PARKED: usize = MAX_PARKED / 10;
-
-/// Other consumers of the process make way for a message that waits to run alone for this long after a
-/// receiver has last asked for it. An idle receiver asks several times as often.
-const ASKED_WITHIN: Duration = Duration::from_secs(1);
 
 /// One key of one shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -64,15 +60,6 @@ pub(crate) struct ReadPlan {
     pub(crate) only_sweeps: bool,
 }
 
-/// A consumer's calls as the others in its process see them, so that a message can run alone there.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Occupancy {
-    /// If calls are running, when the last of them stops counting.
-    pub(crate) busy_until: Option<Duration>,
-    /// If a message runs alone or waits to do so, when that stops counting.
-    pub(crate) alone_until: Option<Duration>,
-}
-
 #[derive(Debug)]
 struct ShardEntry {
     shard: Shard,
@@ -108,8 +95,6 @@ pub(crate) struct Scheduler {
     /// The length of each lane's last call.
     last_call_of: PerLane<Duration>,
     calls: RunningBatches,
-    /// Whether nothing may start before the first key of [`Lane::Retry`], which has to run alone.
-    awaits_lone_call: bool,
     /// The size that every batch of retries may have. Each one that is handled doubles it, so that a
     /// backlog recovers from an outage in full batches.
     retry_batch_size: usize,
@@ -132,7 +117,6 @@ impl Scheduler {
             debts: Debts::default(),
             backlog_turns: BacklogTurns::default(),
             last_call_of: PerLane::default(),
-            awaits_lone_call: false,
             retry_batch_size: 1,
         }
     }
@@ -302,7 +286,7 @@ impl Scheduler {
 
     /// Returns whether a free handler might get messages from [`Self::take`].
     pub(crate) fn has_work(&self) -> bool {
-        self.awaits_lone_call || Lane::ALL.into_iter().any(|lane| self.has_work_in(lane))
+        Lane::ALL.into_iter().any(|lane| self.has_work_in(lane))
     }
 
     /// Returns whether a key is ready whose next message has not failed.
@@ -321,12 +305,10 @@ impl Scheduler {
     /// Starts a call for one of `free_handlers`, and passes its messages to `hand_out`.
     ///
     /// Returns `None` if nothing may start now. Some waits end with time, so ask again regularly.
-    /// `are_neighbors_idle` says whether the process's other consumers are running nothing.
     pub(crate) fn take(
         &mut self,
         limits: BatchLimits,
         free_handlers: usize,
-        are_neighbors_idle: bool,
         now: Duration,
         hand_out: impl FnMut(Taken),
     ) -> Option<StartedBatch> {
@@ -334,14 +316,12 @@ impl Scheduler {
         self.calls.observe_receivers(free_handlers, now);
         let lane = self.next_lane(now)?;
         let turn = if lane == Lane::Backlog { self.backlog_turns.next_turn() } else { Turn::Fair };
-        let may_run_alone = (self.calls.is_empty() && are_neighbors_idle) || mutant!(StartBesideOthers);
-        let mut batch = Batch::new(limits, self.retry_batch_size, may_run_alone);
+        let mut batch = Batch::new(limits, self.retry_batch_size);
         if lane != Lane::Fresh && !mutant!(BatchTakesAllWindows) {
             // The windows have half of the memory. If a few long calls held it, the other handlers would idle.
             batch.max_bytes = self.settings.max_buffer_bytes / 2 / self.settings.concurrency.max(1) as usize;
         }
         self.fill(&mut batch, lane, turn, now, hand_out);
-        self.awaits_lone_call = batch.waits_to_run_alone();
         if batch.len == 0 {
             return None;
         }
@@ -368,14 +348,6 @@ impl Scheduler {
     }
 
     fn next_lane(&mut self, now: Duration) -> Option<Lane> {
-        if self.calls.has_lone_call() {
-            return None;
-        }
-        // The message that was to run alone may have been skipped or revoked.
-        self.awaits_lone_call &= !self.fair_queues[Lane::Retry].is_empty();
-        if self.awaits_lone_call {
-            return Some(Lane::Retry);
-        }
         let Some(lane) = self.debts.next_lane(|lane| self.has_work_in(lane)) else {
             // A handler is left over, so no lane has had less than it wanted.
             if !Lane::ALL.into_iter().any(|lane| self.is_expected(lane, now)) {
@@ -418,10 +390,6 @@ impl Scheduler {
         {
             let hand_out = |slot, is_first| hand_out(Taken { key, slot, is_first });
             if !self.update(key.shard, |shard| shard.take(key.queue, batch, now, hand_out)) {
-                if batch.waits_to_run_alone() {
-                    // A quicker key must not pass it while the running calls end.
-                    self.fair_queues[lane].push(key, Start::First);
-                }
                 return;
             }
             if lane != Lane::Fresh {
@@ -458,9 +426,6 @@ impl Scheduler {
         now: Duration,
     ) {
         let Taken { key, slot, .. } = taken;
-        // Its receiver was cancelled. Redis has it as running alone, so it would be blamed for the
-        // crash of any other message.
-        self.awaits_lone_call |= call.is_alone && slot.stored_count == StoredCount::Started;
         let handler_time = call.time_per_message(now).min(self.settings.handler_timeout);
         let settlement = Settlement { slot, disposition, handler_time };
         self.update(key.shard, |shard| {
@@ -479,16 +444,6 @@ impl Scheduler {
         if call.lane == Lane::Backlog {
             self.backlog_turns.end_call(call.turn, call.expected_time, elapsed);
         }
-    }
-
-    pub(crate) fn occupancy(&self, now: Duration) -> Occupancy {
-        let busy_until = self.calls.newest_start().map(|start| start + self.settings.handler_timeout);
-        let alone_until = if self.calls.has_lone_call() {
-            busy_until
-        } else {
-            self.awaits_lone_call.then_some(now + ASKED_WITHIN)
-        };
-        Occupancy { busy_until, alone_until }
     }
 
     /// Notes that a batch with retries was handled.

@@ -1,13 +1,11 @@
 //! One shard's messages, from their read to their acknowledgement.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use foldhash::{HashMap, HashSet};
 use rsc_protocol::envelope;
 use rsc_protocol::monitoring::EntryId;
-use rsc_protocol::pending::{FailingKeys, MAX_REPORTED_KEYS};
 
 use super::batch::Batch;
 use super::buffer::{Buffer, FetchPlan, QueueId, Removal};
@@ -16,17 +14,16 @@ use super::key_queue::Settlement;
 use super::lane::{Lane, PerLane};
 use super::retained_call::RetainedCall;
 use super::slot::{Pool, Slot};
+use super::turns::Turns;
 use crate::model::entry::Entry;
 use crate::model::settings::{Order, Settings};
 use crate::model::watermarks::Watermarks;
 
 /// The message size assumed before the first read, in bytes.
 const INITIAL_MESSAGE_SIZE: usize = 1 << 20;
-/// How many retried messages, besides the oldest, are checked per second for being still pending.
-const CHECKS_PER_ROUND: usize = 256;
 /// The set of IDs gives up unused memory only if it has room for more than this many.
 const MIN_SHRINK_CAPACITY: usize = 1 << 16;
-/// The least time between two searches for long calls, each of which visits every key.
+/// The least time between two searches for long calls, each of which visits every running key.
 const SEARCH_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a read or fetch is expected, before Redis is assumed to have stalled.
 const REPLY_WAIT: Duration = Duration::from_millis(500);
@@ -57,6 +54,8 @@ pub(crate) struct Shard {
     finished: Vec<EntryId>,
     /// All messages in `buffer`, including the parked ones, and in `finished`.
     pub(super) tracked_ids: HashSet<EntryId>,
+    /// The prime suspect whose attempt keeps the turn. It can outlive the buffer's messages.
+    running_suspect: Option<EntryId>,
     /// The size of recent messages, in bytes. It rises immediately and falls gradually.
     pub(super) message_size: usize,
     /// Until these times, the next read or fetch is expected to bring a lane more messages.
@@ -77,6 +76,7 @@ impl Shard {
             ended_retained_calls: Vec::new(),
             finished: Vec::new(),
             tracked_ids: HashSet::default(),
+            running_suspect: None,
             message_size: INITIAL_MESSAGE_SIZE,
             expected_until: PerLane::default(),
             search_at: Duration::ZERO,
@@ -204,11 +204,15 @@ impl Shard {
         mut hand_out: impl FnMut(Slot, bool),
     ) -> bool {
         let progress = &mut self.progress;
+        let running_suspect = &mut self.running_suspect;
         let mut is_first = true;
         self.buffer.take(queue_id, batch, now, |slot| {
             progress.running += 1;
             progress.handled_at = now;
             progress.last_delivered = progress.last_delivered.max(Some(slot.entry.position));
+            if slot.is_prime_suspect() {
+                *running_suspect = Some(slot.entry.position);
+            }
             hand_out(slot, std::mem::take(&mut is_first));
         })
     }
@@ -216,12 +220,44 @@ impl Shard {
     /// Applies the result for a message from [`Self::take`].
     pub(super) fn settle(&mut self, queue_id: QueueId, settlement: Settlement, now: Duration) {
         self.progress.running -= 1;
+        self.release_turn(settlement.slot.entry.position);
         self.progress.handled_at = now;
         if let Some(call) = self.retained_calls.get_mut(&queue_id) {
             call.settle(settlement.slot, settlement.disposition);
             return self.ended_retained_calls.extend((!call.is_running()).then_some(queue_id));
         }
         self.buffer.settle(queue_id, settlement, now, &mut self.finished);
+    }
+
+    /// Lets the next prime suspect start without waiting for the attempt of this message, if it has the turn.
+    pub(crate) fn release_turn(&mut self, id: EntryId) {
+        self.running_suspect.take_if(|running| *running == id);
+    }
+
+    /// Asks for, takes or passes on the process's turn for prime suspects, as the member `own` of `turns`.
+    ///
+    /// Returns whether the turn has moved, so that the shard which has it now may have something to do.
+    pub(crate) fn follow_turns<T: Copy + Eq>(&mut self, turns: &mut Turns<T>, own: T) -> bool {
+        if self.buffer.has_turn() {
+            if self.running_suspect.is_some() || self.buffer.is_suspect_about_to_start() {
+                return false;
+            }
+            self.buffer.end_turn();
+            turns.leave(own);
+            if self.buffer.wants_turn() {
+                turns.join(own);
+            }
+            return true;
+        }
+        if !self.buffer.wants_turn() {
+            return turns.leave(own);
+        }
+        turns.join(own);
+        let is_next = turns.current() == Some(own);
+        if is_next {
+            self.buffer.start_turn();
+        }
+        is_next
     }
 
     /// Notes that a call of `lane` has ended, and that Redis may have the lane's next messages.
@@ -325,14 +361,10 @@ impl Shard {
         self.forget(queue_id.map(|queue_id| (id, queue_id)));
     }
 
-    /// Returns some of the messages that wait for a retry: the oldest, and other ones in each `round`.
-    pub(crate) fn retried_messages(&self, round: usize) -> BTreeMap<EntryId, QueueId> {
-        let mut retried: Vec<_> = self.buffer.retried().collect();
-        retried.sort_unstable();
-        let (oldest, others) = retried.split_at(retried.len().min(MAX_REPORTED_KEYS));
-        let pages = others.len().div_ceil(CHECKS_PER_ROUND).max(1);
-        let page = others.chunks(CHECKS_PER_ROUND).nth(round % pages).unwrap_or_default();
-        oldest.iter().chain(page).copied().collect()
+    /// Returns how many messages Redis has pending, unless another client has changed that or a reply is on its
+    /// way.
+    pub(crate) fn expected_pending(&self) -> usize {
+        self.tracked_ids.len() + self.buffer.running_elsewhere().len()
     }
 
     /// Lets go of messages that are no longer pending, unless they are handed out.
@@ -350,12 +382,5 @@ impl Shard {
     /// Returns whether the shard has a message that an operator could want to remove.
     pub(crate) fn has_unfinished(&self) -> bool {
         !self.tracked_ids.is_empty() || !self.buffer.running_elsewhere().is_empty()
-    }
-
-    /// Counts the failing keys, if there are any.
-    pub(crate) fn failing_keys(&self, now: Duration) -> Option<FailingKeys> {
-        let times: Vec<Duration> = self.buffer.failing_times(now).collect();
-        let longest_ms = u64::try_from(times.iter().max()?.as_millis()).unwrap_or(u64::MAX);
-        Some(FailingKeys { count: times.len() as u64, longest_ms })
     }
 }

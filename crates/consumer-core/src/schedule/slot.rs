@@ -50,8 +50,6 @@ pub(crate) enum Isolation {
     /// It was in a batch that was not handled, so its next one has at most this size, unless other
     /// retries have been handled since.
     BatchOf(usize),
-    /// It may have crashed the process, so no other message runs beside it.
-    Alone,
 }
 
 /// How the delivery count in Redis relates to [`Slot::attempts`].
@@ -79,7 +77,7 @@ pub(crate) struct Failure {
 
 /// Measures how long a message has been failing. It is stopped while the message waits for
 /// something other than its own retry.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FailingTime {
     /// The time that was measured before `running_since`.
     before: Duration,
@@ -183,6 +181,17 @@ impl FailingTime {
         let running = self.running_since.map_or(Duration::ZERO, |since| now.saturating_sub(since));
         self.before.saturating_add(running)
     }
+
+    pub(super) fn is_running(&self) -> bool {
+        self.running_since.is_some()
+    }
+
+    /// Returns the nanoseconds that it would have shown at the time zero. Two times that both run, or are both
+    /// stopped, keep this order for ever.
+    pub(super) fn nanos_at_zero(&self) -> i64 {
+        let nanos = |time: Duration| i64::try_from(time.as_nanos()).unwrap_or(i64::MAX);
+        nanos(self.before) - self.running_since.map_or(0, nanos)
+    }
 }
 
 impl Slot {
@@ -227,7 +236,6 @@ impl Slot {
         match self.isolation {
             Isolation::None => None,
             Isolation::BatchOf(size) => Some(size),
-            Isolation::Alone => Some(1),
         }
     }
 
@@ -236,13 +244,18 @@ impl Slot {
         self.failure.as_ref().is_some_and(|failure| failure.is_final)
     }
 
+    /// Returns whether the message needs the process's turn for [prime suspects](Attempts::is_prime_suspect).
+    /// A dead letter needs none.
+    pub(crate) fn is_prime_suspect(&self) -> bool {
+        self.attempts.is_prime_suspect() && !self.is_final()
+    }
+
     /// Applies the policy to a message whose attempts end with a crash.
     pub(crate) fn blame_for_crash(&mut self, error: Arc<str>, failing_for: Duration, policy: &RetryPolicy) {
         let is_final = policy.gives_up_after_crash(&self.attempts);
         let failing_time = FailingTime::stopped_at(failing_for);
         self.failure = Some(Arc::new(Failure { error, is_final, failing_time }));
-        let must_run_alone = !is_final && self.attempts.must_run_alone();
-        self.isolation = if must_run_alone { Isolation::Alone } else { Isolation::BatchOf(1) };
+        self.isolation = Isolation::BatchOf(1);
     }
 
     /// Returns the ID and the attempts, if those in Redis may be out of date.

@@ -49,10 +49,10 @@ impl Completion {
     }
 
     /// The fetcher stores the end of an attempt a little later, once the message is parked. That is too late
-    /// for one that ran alone or had its turn: it must not be blamed for a crash that the next one causes.
+    /// for a suspect that had its turn: it must not be blamed for a crash that the next one causes.
     fn store_end(context: &mut Context<'_>, attempt: Attempt, disposition: Disposition) -> Option<Self> {
         let has_turn = context.process.has_turn((context.consumer.id, CallId(attempt.call.number)));
-        if !(attempt.call.is_alone || has_turn) || !context.has_lease() {
+        if !(attempt.call.has_prime_suspect || has_turn) || !context.may_store_result(attempt.id()) {
             settle(context, attempt, disposition);
             return None;
         }
@@ -118,5 +118,4 @@ pub(crate) fn settle(context: &mut Context<'_>, attempt: Attempt, disposition: D
     let consumer = &mut *context.consumer;
     consumer.scheduler.settle(&call, taken, disposition, context.now);
     context.process.leave_turns((consumer.id, CallId(call.number)), context.actions);
-    context.process.set_occupancy(consumer.id, consumer.scheduler.occupancy(context.now), context.actions);
 }

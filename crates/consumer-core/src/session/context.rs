@@ -149,7 +149,7 @@ impl<'a> Context<'a> {
         self.consumer.scheduler.shard(self.session.id.shard)
     }
 
-    pub(super) fn update_shard<T>(&mut self, change: impl FnOnce(&mut Shard) -> T) -> T {
+    pub(crate) fn update_shard<T>(&mut self, change: impl FnOnce(&mut Shard) -> T) -> T {
         self.consumer.scheduler.update(self.session.id.shard, change)
     }
 

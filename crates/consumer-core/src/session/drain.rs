@@ -26,7 +26,7 @@ pub(super) struct Drain {
     since: Duration,
     /// Whether the consumer had found Redis unusable when the drain began.
     lacks_redis: bool,
-    /// When to compute the deadline again, which visits every key.
+    /// When to compute the deadline again, which visits every running key.
     check_at: Duration,
     /// The calls that retain their keys, until their record is stored.
     handoff: Option<Handoff>,
@@ -138,7 +138,7 @@ impl Drain {
 
     /// Takes the next steps. No read or fetch may be in progress.
     ///
-    /// `may_retain` allows the search for calls that can retain their keys, which visits every key.
+    /// `may_retain` allows the search for calls that can retain their keys, which visits every running key.
     pub(super) fn advance(
         &mut self,
         context: &mut Context<'_>,

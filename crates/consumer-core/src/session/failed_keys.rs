@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use foldhash::HashMap;
 use rsc_protocol::hash::key_hash;
-use rsc_protocol::key_list::page_of;
 use rsc_protocol::pending::OUTAGE_KEYS;
 
 use crate::interface::request::KeyPages;
@@ -115,15 +114,5 @@ impl FailedKeys {
         let is_unbroken = self.successes == successes;
         let counted = self.streak.iter().filter(move |(_, counts_from)| is_unbroken && now >= *counts_from);
         counted.map(|(hash, _)| *hash)
-    }
-
-    /// Marks the keys of the streak in the key list, where the shard's next owner finds them.
-    pub(super) fn mark_streak(&self, pages: &mut KeyPages, successes: u64, now: Duration) {
-        for hash in self.streak(successes, now) {
-            let Some(page) = pages.get_mut(&page_of(hash)) else { continue };
-            for row in page.keys.iter_mut().filter(|row| row.hash == hash) {
-                row.is_in_streak = true;
-            }
-        }
     }
 }

@@ -330,6 +330,7 @@ impl Session {
             tasks.check_completions(context);
         }
         tasks.advance_stage(context);
+        follow_suspect_turns(context);
         has_lease_changed
     }
 }
@@ -503,6 +504,19 @@ impl Tasks {
         if context.lease().phase == Phase::Revoked {
             context.actions.push(Action::Release(context.session.index));
         }
+    }
+}
+
+/// Lets the shard's prime suspects take turns with those of the whole process.
+fn follow_suspect_turns(context: &mut Context<'_>) {
+    if context.process.prime_suspects.current().is_none() && !context.shard().buffer.wants_turn() {
+        return;
+    }
+    let own = (context.consumer.id, context.session.id);
+    let turns = &mut context.process.prime_suspects;
+    let has_moved = context.consumer.scheduler.update(own.1.shard, |shard| shard.follow_turns(turns, own));
+    if has_moved && let Some((consumer, _)) = turns.current() {
+        context.actions.push(Action::WakeConsumer(consumer));
     }
 }
 

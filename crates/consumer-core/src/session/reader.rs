@@ -24,7 +24,7 @@ use crate::model::ids::Task;
 use crate::model::lease::Phase;
 use crate::model::retry::Attempts;
 use crate::model::settings::Order;
-use crate::schedule::{Isolation, ReadPlan, Slot};
+use crate::schedule::{ReadPlan, Slot};
 use crate::shared::idle;
 use crate::shared::step::RECHECK_INTERVAL;
 
@@ -569,7 +569,7 @@ impl Reader {
             if slot.attempts.crashes > 0 {
                 context.process.evidence.add_crash(context.process_message(slot.entry.position));
             }
-            if slot.attempts.must_run_alone() {
+            if slot.attempts.is_prime_suspect() {
                 context.note_failure(&slot.entry, true);
             }
             // Finding the row hashes the key, which most claimed messages do not need.
@@ -580,7 +580,7 @@ impl Reader {
             }
         }
         // The process may not live until the next regular report.
-        if slots.iter().any(|slot| slot.isolation == Isolation::Alone) {
+        if slots.iter().any(Slot::is_prime_suspect) {
             context.session.report_at = context.now;
         }
         self.accept(context, slots, source);

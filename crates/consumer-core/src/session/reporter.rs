@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use rsc_protocol::key_list::Coverage;
+use rsc_protocol::key_list::{Coverage, page_of};
 use rsc_protocol::key_requests::KeyRequest;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::pending::ShardReport;
@@ -21,7 +21,7 @@ use crate::interface::notice::Work;
 use crate::interface::request::{Answer, OwnerStep, Reply, Request};
 use crate::model::ids::Task;
 use crate::model::lease::Phase;
-use crate::schedule::QueueId;
+use crate::schedule::{PageChange, QueueId};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// An unchanged report and key list are stored again after this many intervals, in case Redis has lost them.
@@ -35,6 +35,12 @@ pub(super) struct Reporter {
     /// The messages whose requests for a retry have ended since then.
     retried: BTreeSet<EntryId>,
     rounds: usize,
+    /// The first blocked message that the next round looks up, besides the oldest ones.
+    next_lookup: EntryId,
+    /// The keys of the failure streak that the key list marks.
+    marked_streak: Vec<Option<u32>>,
+    /// Whether the key list has kept rows of messages that the session had not claimed yet.
+    has_unclaimed_rows: bool,
     /// The oldest message that was waiting for its turn in the previous round. Reporting only one that has
     /// waited for a whole round keeps the report of a shard that moves unchanged.
     last_queued: Option<EntryId>,
@@ -45,6 +51,8 @@ pub(super) struct Reporter {
 enum State {
     #[default]
     Idle,
+    /// If as many messages are pending as the session expects, no other client has acknowledged one.
+    Counting,
     /// Finds those of the messages waiting for a retry that another client has acknowledged.
     LookingUp(BTreeMap<EntryId, QueueId>),
     ReadingRequests,
@@ -62,6 +70,7 @@ impl Reporter {
         }
         context.session.report_at = context.now + INTERVAL;
         context.wake_at(context.session.report_at);
+        refresh_index(context);
         if !reader.has_taken_over()
             || self.is_idle(context, reader)
             || is_drained(context)
@@ -70,12 +79,11 @@ impl Reporter {
             return;
         }
         self.rounds = self.rounds.wrapping_add(1);
-        let retried = context.shard().retried_messages(self.rounds);
-        if retried.is_empty() {
+        if !context.shard().buffer.has_blocked_messages() {
             return self.read_requests(context, reader, skipper);
         }
-        context.send(Task::Reporter, Request::LookUpPending(retried.keys().copied().collect()));
-        self.state = State::LookingUp(retried);
+        context.send(Task::Reporter, Request::CountPending);
+        self.state = State::Counting;
     }
 
     /// Returns whether the shard has nothing to report, and Redis says so.
@@ -89,7 +97,9 @@ impl Reporter {
     /// Gives up the round in progress.
     pub(super) fn abort(&mut self, context: &mut Context<'_>) {
         context.abort(Task::Reporter);
-        self.state = State::Idle;
+        if let State::Storing { update, .. } = std::mem::take(&mut self.state) {
+            context.session.key_list.set_in_doubt(update);
+        }
         self.retried.clear();
     }
 
@@ -101,6 +111,18 @@ impl Reporter {
         skipper: &mut Skipper,
     ) {
         match (std::mem::take(&mut self.state), answer) {
+            (State::Counting, Ok(Reply::PendingCount(count)))
+                if count == context.shard().expected_pending() =>
+            {
+                self.read_requests(context, reader, skipper);
+            }
+            (State::Counting, Ok(Reply::PendingCount(_))) => {
+                let retried = context.shard().buffer.retried_messages(self.next_lookup);
+                self.next_lookup = retried.next;
+                context
+                    .send(Task::Reporter, Request::LookUpPending(retried.messages.keys().copied().collect()));
+                self.state = State::LookingUp(retried.messages);
+            }
             (State::LookingUp(mut retried), Ok(Reply::Pending(rows))) => {
                 for row in rows {
                     retried.remove(&row.id);
@@ -158,18 +180,12 @@ impl Reporter {
     }
 
     fn store_if_changed(&mut self, context: &mut Context<'_>, reader: &Reader) {
-        let clock_origin =
-            context.session.key_list.steady_clock_origin(context.consumer.membership.clock_origin);
-        let mut pages = context.shard().buffer.list_keys(context.now, clock_origin);
-        context.session.failed_keys.mark_streak(&mut pages, context.consumer.successes, context.now);
-        if let Some(last_claimed) = reader.scanned_up_to() {
-            context.session.key_list.keep_unclaimed(&mut pages, last_claimed);
-        }
+        refresh_index(context);
         let is_repeat_due = self.rounds.is_multiple_of(REPEAT_AFTER);
         if is_repeat_due {
             context.session.key_list.repeat_all();
         }
-        let mut update = context.session.key_list.plan_update(pages);
+        let mut update = self.plan_list_update(context, reader.scanned_up_to());
         let is_at_parked_limit = context.consumer.scheduler.is_at_parked_limit(context.session.id.shard);
         let coverage = if is_at_parked_limit || context.shard().buffer.blocks_all_keys(context.now) {
             Coverage::ShardBlocked
@@ -186,31 +202,66 @@ impl Reporter {
         }
     }
 
+    /// Selects the pages of the key list to store. See [`KeyList::plan_update`](super::key_list::KeyList::plan_update).
+    fn plan_list_update(&mut self, context: &mut Context<'_>, last_claimed: Option<EntryId>) -> ListUpdate {
+        let changed_pages = context.update_shard(|shard| shard.buffer.take_changed_pages());
+        let key_list = &mut context.session.key_list;
+        key_list.note_changes(changed_pages);
+        if std::mem::replace(&mut self.has_unclaimed_rows, last_claimed.is_some()) {
+            key_list.recheck_stored();
+        }
+        // The shard's next owner finds the streak in the list.
+        let streak: Vec<_> =
+            context.session.failed_keys.streak(context.consumer.successes, context.now).collect();
+        if streak != self.marked_streak {
+            let keys = streak.iter().chain(&self.marked_streak);
+            key_list.note_changes(keys.map(|hash| (page_of(*hash), PageChange::State)));
+            self.marked_streak = streak;
+        }
+
+        let clock_origin = key_list.steady_clock_origin(context.consumer.membership.clock_origin);
+        let buffer = &context.consumer.scheduler.shard(context.session.id.shard).buffer;
+        key_list.plan_update(last_claimed, |number| {
+            let mut page = buffer.key_page(number, clock_origin);
+            for row in &mut page.keys {
+                row.is_in_streak = self.marked_streak.contains(&row.hash);
+            }
+            page
+        })
+    }
+
     /// Returns the blocked and the busiest keys, and why the other messages wait.
     fn report(&mut self, context: &Context<'_>, coverage: Coverage) -> ShardReport {
         let shard = context.shard();
-        let (blocked_keys, keys) = shard.buffer.report(context.now);
-        let failed_keys = &context.session.failed_keys;
-        let waiting = shard.buffer.waiting_messages(context.now, |hash| failed_keys.contains(hash));
-        let has_waited = std::mem::replace(&mut self.last_queued, waiting.queued_id) == waiting.queued_id;
+        let summary = shard.buffer.summary(context.now);
+        let has_waited = std::mem::replace(&mut self.last_queued, summary.queued_id) == summary.queued_id;
         // Redis shows only the shard's oldest message, which says nothing about those behind a blocked one.
-        let is_behind_blocked_key = blocked_keys > 0 || waiting.blocked.is_some();
-        let queued_id = waiting.queued_id.filter(|_| has_waited || is_behind_blocked_key);
+        let is_behind_blocked_key = summary.blocked_keys > 0 || summary.blocked.is_some();
+        let queued_id = summary.queued_id.filter(|_| has_waited || is_behind_blocked_key);
         let handlers_taken =
             context.consumer.saturation.report(context.settings().stalled_after, context.now);
         ShardReport {
-            blocked_keys: blocked_keys as u64,
-            failing: shard.failing_keys(context.now),
-            blocked: waiting.blocked,
+            blocked_keys: summary.blocked_keys,
+            failing: summary.failing,
+            blocked: summary.blocked,
             handlers_taken: handlers_taken.filter(|_| shard.has_unfinished()),
-            has_idle_handlers: (!keys.is_empty() || queued_id.is_some())
+            has_idle_handlers: (!summary.keys.is_empty() || queued_id.is_some())
                 && context.consumer.idle_handlers > 0,
             has_unread: shard.buffer.has_unread(),
-            keys,
+            keys: summary.keys,
             queued_id,
             ..context.empty_report(coverage)
         }
     }
+}
+
+fn refresh_index(context: &mut Context<'_>) {
+    let has_failed = |hash| context.session.failed_keys.contains(hash);
+    let now = context.now;
+    context
+        .consumer
+        .scheduler
+        .update(context.session.id.shard, |shard| shard.buffer.refresh_index(now, has_failed));
 }
 
 /// Returns the report of a shard that needs no more rounds until it has messages.

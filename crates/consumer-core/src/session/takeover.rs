@@ -18,7 +18,7 @@ pub(super) enum Takeover {
     NamingOwner,
     /// A skipped message must not crash another owner.
     ReadingRequests,
-    /// The list has the errors of the messages that are about to be claimed.
+    /// The list has the errors of the messages that are about to be claimed, and shows the busy keys.
     ReadingKeyList,
     /// The report tells the coordinator that the owner follows requests.
     StoringReport,
@@ -57,6 +57,10 @@ impl Takeover {
             }
             (Takeover::ReadingKeyList, Ok(Reply::KeyList(pages))) => {
                 context.session.failed_keys.inherit_streak(&pages, context.consumer.successes);
+                let with_backlog = pages.values().flat_map(|page| &page.keys).filter(|row| row.waiting > 1);
+                context.update_shard(|shard| {
+                    shard.buffer.inherit_backlogs(with_backlog.filter_map(|row| row.hash))
+                });
                 context.session.key_list.load(pages);
                 context.session.stored_report.clear();
                 let report = context.empty_report(Coverage::Partial).encode();

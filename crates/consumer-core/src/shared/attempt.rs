@@ -106,7 +106,7 @@ impl Rules {
         let listed_time = Duration::from_millis(row.and_then(|row| row.failing_ms).unwrap_or(0));
         let at_next_attempt = self.min_failing_time(slot.entry.position, &slot.attempts, listed_time);
         let failing_for = at_next_attempt.saturating_sub(slot.attempts.retry_at.saturating_sub(self.now));
-        if slot.attempts.must_run_alone() {
+        if slot.attempts.is_prime_suspect() {
             slot.blame_for_crash(CRASH_ERROR.into(), failing_for, &self.policy);
         } else if slot.attempts.failures() > 0 {
             // An unlisted message may be behind another one of its key, where its time does not count.
@@ -353,7 +353,7 @@ impl Attempt {
         let slot = &mut self.taken.slot;
         let earlier_size = match slot.isolation {
             Isolation::BatchOf(earlier_size) => earlier_size,
-            Isolation::None | Isolation::Alone => usize::MAX,
+            Isolation::None => usize::MAX,
         };
         slot.isolation = Isolation::BatchOf(size.min(earlier_size));
     }

@@ -5,6 +5,7 @@
 mod alarms;
 mod idle;
 mod requests;
+mod service;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -257,6 +258,7 @@ impl Fixture {
                     .push(letters.iter().map(|letter| letter.entry.position.milliseconds).collect());
                 Reply::Done
             }
+            Request::CountPending => Reply::PendingCount(self.read - self.acknowledged.len().min(self.read)),
             Request::LookUpPending(ids) => {
                 let row = |id: &EntryId| PendingEntry { id: *id, consumer: String::new(), idle: 0, count: 1 };
                 Reply::Pending(ids.iter().map(row).collect())
@@ -559,6 +561,29 @@ fn consumer_that_survives_the_crashes_dead_letters_their_cause() {
         world.consumers[&consumer].dead_letters.len()
     });
     assert_eq!(dead_letters, [0, 0, 0, 0, 1]);
+}
+
+#[test]
+fn prime_suspect_retains_its_key_and_its_turn_until_its_end_is_stored() {
+    let mut world = World { handoff_wait: Some(SECOND), ..World::default() };
+    let consumers = ["a", "b"].map(|key| {
+        let id = EntryId { milliseconds: 1, sequence: 0 };
+        world.pending =
+            vec![PendingEntry { id, consumer: "dead:waiting-3-3".into(), idle: 300_000, count: 3 }];
+        world.start(key)
+    });
+    let [first, second] = consumers;
+    world.wait(first, SECOND);
+    let ticket = world.take(first, CallKind::Pull).unwrap();
+    world.handle(first, Event::ShardRevoked { shard: 0, obstacle: None });
+    assert!(releases(&world.wait(first, 2 * SECOND)));
+    world.wait(second, 2 * SECOND);
+    assert_eq!(world.take(second, CallKind::Pull), None);
+
+    world.end(first, ticket, &Outcome::Handled);
+    assert_eq!(world.stored(first), [":waiting-4"]);
+    world.wait(second, 2 * SECOND);
+    assert!(world.take(second, CallKind::Pull).is_some());
 }
 
 /// Every shard has the same message, which is much larger than a shard's share.

@@ -36,10 +36,11 @@ struct MessageHistory {
     handled_in: Option<(usize, SessionId)>,
     /// Whether a call that had no other message has failed or timed out.
     has_failed: bool,
-    /// The consumer that has stored its last attempt, until another message runs in the same process.
-    alone_in: Option<usize>,
+    /// The consumer that has stored its last attempt as that of a prime suspect, until another prime suspect runs
+    /// in the same process.
+    only_suspect_in: Option<usize>,
     /// Whether a consumer has left such an attempt stored as running, which counts as a crash.
-    was_left_alone: bool,
+    has_crashed_as_only_suspect: bool,
 }
 
 /// Two of a key's messages that were handled or dead-lettered since its shard's last seek.
@@ -122,9 +123,13 @@ impl StreamWorld {
         });
         let mut together: Vec<_> = beside.map(|(other, _, message)| (other, message.id)).collect();
         together.extend(messages.iter().map(|message| (consumer, message.id)));
-        for (other, id) in &together {
-            let history = self.handling.history(self.consumers[*other].group, *id);
-            history.alone_in.take_if(|runner| runner == other && together.len() > 1);
+        together.retain(|(other, id)| {
+            self.handling.history(self.consumers[*other].group, *id).only_suspect_in == Some(*other)
+        });
+        if together.len() > 1 {
+            for (other, id) in together {
+                self.handling.history(self.consumers[other].group, id).only_suspect_in = None;
+            }
         }
     }
 
@@ -261,11 +266,11 @@ impl StreamWorld {
         let state = &self.consumers[consumer];
         let history = self.handling.history(state.group, id);
         let is_foreign = !former.consumer.starts_with(&state.options.core.consumer_name);
-        if is_foreign && former.is_stored_as_running() && history.alone_in.is_some() {
-            history.was_left_alone = true;
+        if is_foreign && former.is_stored_as_running() && history.only_suspect_in.is_some() {
+            history.has_crashed_as_only_suspect = true;
         }
         if claimed.is_stored_as_running() {
-            history.alone_in = Some(consumer);
+            history.only_suspect_in = claimed.is_prime_suspect().then_some(consumer);
         }
     }
 
@@ -299,7 +304,7 @@ impl StreamWorld {
         self.handling.keys.remove(&(group, shard, self.streams.key_hashes.get(&id).copied()));
     }
 
-    /// Checks that a dead letter follows a failure, a crash while it ran alone, or a request.
+    /// Checks that a dead letter follows a failure, a crash as the only prime suspect, or a request.
     fn check_dead_letter(&mut self, group: usize, shard: u32, id: u64) {
         let is_requested = self.disposals(group, shard, id).any(|disposal| *disposal != Disposal::Discard);
         self.counts.skipped += u64::from(is_requested);
@@ -308,7 +313,8 @@ impl StreamWorld {
         self.counts.dead_letters += 1;
         self.log(|world| format!("{} dead-letters message {id}", world.name(group)));
         let history = self.handling.history(group, id);
-        if !history.has_failed && !history.was_left_alone && !is_requested && !is_skipped_singly {
+        if !history.has_failed && !history.has_crashed_as_only_suspect && !is_requested && !is_skipped_singly
+        {
             let group = self.name(group);
             self.report_violation(format!("dead-letter-has-cause: {group} dead-letters message {id}"));
         }

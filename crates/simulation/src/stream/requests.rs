@@ -53,6 +53,7 @@ impl Streams {
                 };
                 Reply::Pending(self.pending_rows(client)?.filter(is_listed).take(*count).collect())
             }
+            Request::CountPending => Reply::PendingCount(self.pending_rows(client)?.count()),
             Request::LookUpPending(ids) if ids.is_empty() => Reply::Pending(Vec::new()),
             Request::LookUpPending(ids) => {
                 Reply::Pending(self.pending_rows(client)?.filter(|row| ids.contains(&row.id)).collect())

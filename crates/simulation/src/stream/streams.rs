@@ -27,6 +27,12 @@ impl Pending {
     pub(crate) fn is_stored_as_running(&self) -> bool {
         self.consumer.contains(":running") || self.consumer.contains(":stopping")
     }
+
+    /// Returns whether the stored attempts end with at least three crashes (protocol: "Crashes").
+    pub(crate) fn is_prime_suspect(&self) -> bool {
+        let crashes = self.consumer.rsplit(':').next().and_then(|suffix| suffix.split('-').nth(2));
+        crashes.and_then(|crashes| crashes.parse::<u16>().ok()).is_some_and(|crashes| crashes >= 3)
+    }
 }
 
 #[derive(Clone, Debug, Default)]

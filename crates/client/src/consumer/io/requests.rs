@@ -53,6 +53,10 @@ pub async fn execute(
             query.arg(entries::range_after(*after)).arg(last).arg(count);
             Ok(Reply::Pending(parse_pending(shard.send(&query).await)?))
         }
+        Request::CountPending => match shard.send(&commands.on_group("XPENDING")).await?.as_sequence() {
+            Some([Value::Int(count), ..]) => Ok(Reply::PendingCount(usize::try_from(*count).unwrap_or(0))),
+            _ => Err(CommandError::Unknown(unexpected("expected the number of pending messages"))),
+        },
         Request::LookUpPending(ids) => {
             let queries: Vec<Cmd> = ids.iter().map(|id| commands.pending(*id)).collect();
             let mut rows = Vec::new();

@@ -41,7 +41,7 @@ pub enum Interrupted {
     #[error("{}", Cancellation::LeaseEnded)]
     Cancelled,
     /// The process that ran it has died with this error. Other messages may be to blame, so the message
-    /// is dead-lettered only after the same has happened while it ran alone.
+    /// is dead-lettered only after at least five crashes in a row.
     #[error("crashed: {0}")]
     Crashed(String),
 }

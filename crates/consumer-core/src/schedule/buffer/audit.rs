@@ -1,7 +1,7 @@
 //! Recounts a buffer's counters and lists from its queues. Only this module reads private fields.
 
-use std::cmp::Reverse;
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use rsc_protocol::monitoring::EntryId;
 
@@ -69,8 +69,11 @@ fn check_lists(buffer: &Buffer, waiting_in: impl Fn(Lane) -> Vec<QueueId>) {
         };
         check_list("lane", listed, &|queue| queue.state().lane() == Some(lane) && !buffer.is_paused);
     }
-    let delayed = buffer.timers.iter().map(|Reverse(timer)| timer.queue_id).collect();
-    check_list("timers", delayed, &|queue| queue.state().waits_for_time());
+    let delayed = buffer.timers.iter().map(|timer| timer.queue_id).collect();
+    check_list("timers", delayed, &|queue| matches!(queue.state().wait(), Some(Wait::Time(_))));
+    let suspects = buffer.suspects.iter().map(|(_, queue_id)| *queue_id).collect();
+    check_list("suspects", suspects, &|queue| queue.state().wait() == Some(Wait::SuspectTurn));
+    check_list("in_call", buffer.in_call.iter().copied().collect(), &|queue| queue.is_handed_out(0));
     for pool in Pool::FETCHED {
         for turn in [Turn::Fair, Turn::LeastWork] {
             let listed = buffer.to_fetch.queues[pool].keys(turn).collect();
@@ -91,7 +94,7 @@ fn check_queue(buffer: &Buffer, queue: &KeyQueue) {
     let may_start = queue.admission(&buffer.gate) == Some(Admission::Start);
     let is_parked = queue.slots.is_empty() && !queue.parked.is_empty();
     let is_consistent = match queue.state().wait() {
-        Some(Wait::Time) => is_parked,
+        Some(Wait::Time(_) | Wait::SuspectTurn) => is_parked,
         Some(Wait::Payload) => may_start && is_parked && queue.listed_in == Some(queue.pool()),
         Some(Wait::Handler(_)) => may_start && !queue.slots.is_empty(),
         None if queue.state().is_held() => !may_start && is_parked,
@@ -100,4 +103,18 @@ fn check_queue(buffer: &Buffer, queue: &KeyQueue) {
     };
     assert!(is_consistent, "state: {queue:?}");
     assert!(queue.parked.iter().map(|parked| parked.id).is_sorted(), "list: parked");
+}
+
+/// Checks that refreshing the changed keys gives the same reports as an index of all keys that is built anew.
+pub(in crate::schedule) fn check_index(buffer: &mut Buffer, now: Duration) {
+    let describe = |buffer: &mut Buffer| {
+        buffer.refresh_index(now, |_| false);
+        let summary = buffer.summary(now);
+        (summary.blocked_keys, summary.failing, summary.blocked, summary.queued_id, summary.keys)
+    };
+    let refreshed = describe(buffer);
+    let index = std::mem::take(&mut buffer.index);
+    buffer.changed = buffer.queues.keys().copied().collect();
+    assert_eq!(refreshed, describe(buffer), "index");
+    buffer.index = index;
 }

@@ -13,34 +13,37 @@
 #[cfg(test)]
 pub(super) mod audit;
 mod fetch;
+mod index;
 mod report;
 mod requests;
+mod suspects;
 #[cfg(test)]
 mod tests;
 
-use std::cmp::Reverse;
 use std::collections::hash_map::Entry;
-use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hash::BuildHasher;
 use std::sync::Arc;
 use std::time::Duration;
 
-use foldhash::HashMap;
 use foldhash::quality::RandomState;
+use foldhash::{HashMap, HashSet};
 use rsc_protocol::hash::key_hash;
 use rsc_protocol::monitoring::EntryId;
 
 use self::fetch::FetchLists;
 pub(crate) use self::fetch::FetchPlan;
+use self::index::KeyIndex;
+pub(crate) use self::index::PageChange;
 use super::batch::Batch;
 use super::fair_queue::Start;
 use super::gate::{Gate, OverdueKeys, RetainedMessages};
-use super::key_queue::{KeyQueue, NextStep, Settlement};
-use super::key_state::{HeldBy, KeyState};
+use super::key_queue::{BUSY_AFTER, KeyQueue, NextStep, Settlement};
+use super::key_state::{HeldBy, KeyState, Wait};
 use super::lane::Lane;
 use super::ledger::Ledger;
 use super::retained_call::RetainedCall;
-use super::slot::{Failure, Isolation, Parked, Pool, Slot};
+use super::slot::{Failure, Parked, Pool, Slot};
 use crate::model::retry::Attempts;
 use crate::model::watermarks::{Admission, Watermarks};
 
@@ -70,8 +73,31 @@ enum Arrival {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Timer {
     due: Duration,
-    first_id: Option<EntryId>,
+    first_id: EntryId,
     queue_id: QueueId,
+}
+
+/// The list of the buffer in which a queue belongs because of its state, and its place there.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Listing {
+    Timers(Timer),
+    Suspects(EntryId),
+    Skipping(EntryId),
+    InCall,
+}
+
+impl Listing {
+    fn of(queue_id: QueueId, queue: &KeyQueue) -> Option<Self> {
+        match (queue.state(), queue.state().wait()) {
+            (KeyState::Running { .. } | KeyState::Overdue { .. }, _) => Some(Listing::InCall),
+            (KeyState::Skipping, _) => Some(Listing::Skipping(queue.first_id()?)),
+            (_, Some(Wait::Time(due))) => {
+                Some(Listing::Timers(Timer { due, first_id: queue.first_id()?, queue_id }))
+            }
+            (_, Some(Wait::SuspectTurn)) => Some(Listing::Suspects(queue.first_id()?)),
+            _ => None,
+        }
+    }
 }
 
 /// The result of [`Buffer::remove`].
@@ -97,7 +123,16 @@ pub(crate) struct Buffer {
     pub(super) lane_changes: Vec<LaneChange>,
     /// Whether ready queues stay out of their lanes, so that nothing is handed out.
     is_paused: bool,
-    timers: BinaryHeap<Reverse<Timer>>,
+    timers: BTreeSet<Timer>,
+    /// The queues whose first message is a prime suspect that waits for its turn, in the order of those.
+    suspects: BTreeSet<(EntryId, QueueId)>,
+    /// The one of them that has last got the turn.
+    last_suspect: Option<(EntryId, QueueId)>,
+    /// The queues whose messages are handed out.
+    in_call: HashSet<QueueId>,
+    /// The queues that were updated or removed since `index` was last refreshed.
+    changed: Vec<QueueId>,
+    index: KeyIndex,
     to_fetch: FetchLists,
     /// Messages that cannot enter their queue until the current queues are empty or the gate
     /// opens. They are either all loaded or all parked.
@@ -107,6 +142,8 @@ pub(crate) struct Buffer {
     /// The [backlog times](KeyQueue::backlog_time) of the queues that ran empty while there were unread
     /// messages. With more keys than a read has messages, no key would otherwise ever be found busy.
     remembered: HashMap<QueueId, Duration>,
+    /// The [hashes](key_hash) of the keys that had a backlog in the former owner, until a message of each arrives.
+    inherited_backlogs: HashSet<u32>,
     gate: Gate,
     /// False if no queue waits at the gate for an overdue call.
     may_have_overdue: bool,
@@ -126,11 +163,17 @@ impl Buffer {
             skipped_in: BTreeMap::new(),
             lane_changes: Vec::new(),
             is_paused: false,
-            timers: BinaryHeap::new(),
+            timers: BTreeSet::new(),
+            suspects: BTreeSet::new(),
+            last_suspect: None,
+            in_call: HashSet::default(),
+            changed: Vec::new(),
+            index: KeyIndex::default(),
             to_fetch: FetchLists::default(),
             arrivals: VecDeque::new(),
             has_unread: false,
             remembered: HashMap::default(),
+            inherited_backlogs: HashSet::default(),
             gate,
             may_have_overdue: false,
             ledger: Ledger::new(share, max_window),
@@ -144,6 +187,11 @@ impl Buffer {
     /// Parks the message if it lacks its payload, or would take the buffer beyond its share.
     pub(super) fn push(&mut self, key: Option<&[u8]>, slot: Slot) {
         let queue_id = key.map(|key| self.hasher.hash_one(key));
+        if !self.inherited_backlogs.is_empty()
+            && key.is_some_and(|key| self.inherited_backlogs.remove(&key_hash(key)))
+        {
+            self.remembered.insert(queue_id, BUSY_AFTER);
+        }
         let id = slot.entry.position;
         if self.gate.skip_requests.contains_key(&id) {
             self.skipped_in.insert(id, queue_id);
@@ -164,6 +212,13 @@ impl Buffer {
         self.admit();
     }
 
+    /// Has the keys with these [hashes](key_hash) count as busy from their first message on.
+    ///
+    /// Otherwise each of them would have to use its handler time again, while the healthy keys wait.
+    pub(crate) fn inherit_backlogs(&mut self, key_hashes: impl Iterator<Item = u32>) {
+        self.inherited_backlogs = key_hashes.collect();
+    }
+
     /// Returns whether a key has parked messages, behind which its next one would be parked too.
     pub(crate) fn is_parking(&self, key: &[u8]) -> bool {
         self.queues.get(&Some(self.hasher.hash_one(key))).is_some_and(|queue| !queue.parked.is_empty())
@@ -176,8 +231,10 @@ impl Buffer {
     /// Notes whether a read has stopped before the end of the shard. Its messages must have been pushed.
     pub(super) fn set_has_unread(&mut self, has_unread: bool) {
         self.has_unread = has_unread;
-        if !has_unread && !self.remembered.is_empty() {
+        let remembers_keys = !self.remembered.is_empty() || !self.inherited_backlogs.is_empty();
+        if !has_unread && remembers_keys {
             self.remembered = HashMap::default();
+            self.inherited_backlogs = HashSet::default();
         }
     }
 
@@ -245,8 +302,9 @@ impl Buffer {
         if let Some(pool) = queue.counted_in.take() {
             self.ledger.pools[pool].windows -= 1;
         }
-        if let (KeyState::Skipping, Some(first_id)) = (queue.state(), queue.first_id()) {
-            self.skipping.remove(&(first_id, queue_id));
+        let former_listing = Listing::of(queue_id, queue);
+        if !std::mem::replace(&mut queue.is_changed, true) {
+            self.changed.push(queue_id);
         }
 
         let result = change(queue, &self.gate, &mut self.ledger);
@@ -257,10 +315,8 @@ impl Buffer {
                 self.to_fetch.remove(queue_id, queue);
                 let backlog_time = entry.remove().backlog_time;
                 self.remember(queue_id, backlog_time);
+                self.change_listing(queue_id, former_listing, None);
                 return result;
-            }
-            NextStep::RetryAt(due) => {
-                self.timers.push(Reverse(Timer { due, first_id: queue.first_id(), queue_id }));
             }
             NextStep::Join(..) if self.is_paused => {}
             NextStep::Join(Lane::Fresh, first_id) => {
@@ -269,9 +325,6 @@ impl Buffer {
             NextStep::Join(lane, _) => {
                 self.lane_changes.push(LaneChange::Join(lane, queue_id, queue.start_in_lane()));
             }
-        }
-        if let (KeyState::Skipping, Some(first_id)) = (queue.state(), queue.first_id()) {
-            self.skipping.insert((first_id, queue_id));
         }
         self.may_have_overdue |= queue.state() == KeyState::Held(HeldBy::OverdueCall);
         self.ledger.parked_queues += usize::from(!queue.parked.is_empty());
@@ -286,7 +339,34 @@ impl Buffer {
                 self.to_fetch.push(queue_id, queue, pool);
             }
         }
+        let listing = Listing::of(queue_id, queue);
+        self.change_listing(queue_id, former_listing, listing);
         result
+    }
+
+    fn change_listing(&mut self, queue_id: QueueId, former: Option<Listing>, new: Option<Listing>) {
+        if former == new {
+            return;
+        }
+        match former {
+            Some(Listing::Timers(timer)) => self.timers.remove(&timer),
+            Some(Listing::Suspects(first_id)) => self.suspects.remove(&(first_id, queue_id)),
+            Some(Listing::Skipping(first_id)) => self.skipping.remove(&(first_id, queue_id)),
+            Some(Listing::InCall) => self.in_call.remove(&queue_id),
+            None => false,
+        };
+        match new {
+            Some(Listing::Timers(timer)) => self.timers.insert(timer),
+            Some(Listing::Suspects(first_id)) => self.suspects.insert((first_id, queue_id)),
+            Some(Listing::Skipping(first_id)) => self.skipping.insert((first_id, queue_id)),
+            Some(Listing::InCall) => self.in_call.insert(queue_id),
+            None => false,
+        };
+    }
+
+    /// Returns the queues whose messages are handed out, in no order.
+    fn queues_in_call(&self) -> impl Iterator<Item = (QueueId, &KeyQueue)> {
+        self.in_call.iter().filter_map(|queue_id| Some((*queue_id, self.queues.get(queue_id)?)))
     }
 
     /// Chooses the next step of a queue again, after something outside it has changed.
@@ -310,10 +390,9 @@ impl Buffer {
 
     /// Returns the queues that `filter` selects, in the order of their first messages.
     fn select(&self, filter: impl Fn(&KeyQueue) -> bool) -> Vec<QueueId> {
-        let selected = self.queues.iter().filter(|(_, queue)| filter(queue));
-        let mut selected: Vec<_> = selected.map(|(queue_id, queue)| (queue.first_id(), *queue_id)).collect();
-        selected.sort_unstable();
-        selected.into_iter().map(|(_, queue_id)| queue_id).collect()
+        in_order(
+            self.queues.iter().map(|(queue_id, queue)| (*queue_id, queue)).filter(|(_, queue)| filter(queue)),
+        )
     }
 
     /// Takes a queue out of its lane, if it is ready. The caller must update or remove it.
@@ -417,7 +496,7 @@ impl Buffer {
                 self.withdraw(queue_id);
             }
         }
-        for queue_id in self.select(|queue| !queue.state().waits_for_time()) {
+        for queue_id in self.select(|queue| !queue.state().is_blocked()) {
             self.reschedule(queue_id);
         }
         self.admit();
@@ -443,6 +522,7 @@ impl Buffer {
         if !queue.take(batch, now, &self.gate, hand_out) {
             return false;
         }
+        self.in_call.insert(queue_id);
         if was_fresh && let Some(first_id) = queue.first_id() {
             self.fresh.remove(&(first_id, queue_id));
         }
@@ -461,11 +541,7 @@ impl Buffer {
         now: Duration,
         finished: &mut Vec<EntryId>,
     ) {
-        let timer = self.update_queue(queue_id, |queue, _, ledger| {
-            let delay = queue.settle(settlement, ledger, finished)?;
-            Some(Timer { due: now.saturating_add(delay), first_id: queue.first_id(), queue_id })
-        });
-        self.timers.extend(timer.map(Reverse));
+        self.update_queue(queue_id, |queue, _, ledger| queue.settle(settlement, now, ledger, finished));
         if !mutant!(ForgetWaiting) {
             self.admit();
         }
@@ -473,14 +549,12 @@ impl Buffer {
 
     /// Returns the time of the earliest retry.
     pub(crate) fn next_retry(&self) -> Option<Duration> {
-        self.timers.peek().map(|Reverse(timer)| timer.due)
+        self.timers.first().map(|timer| timer.due)
     }
 
     /// Ends the delay of each queue whose retry is due.
     pub(super) fn start_retries(&mut self, now: Duration) {
-        while self.next_retry().is_some_and(|due| due <= now)
-            && let Some(Reverse(timer)) = self.timers.pop()
-        {
+        while let Some(timer) = self.timers.first().copied().filter(|timer| timer.due <= now) {
             self.update_queue(timer.queue_id, |queue, _, _| queue.unschedule());
         }
         // A queue that is now held no longer keeps a redelivered message waiting.
@@ -489,7 +563,7 @@ impl Buffer {
 
     /// Parks the messages behind each call that has run long enough to make its key busy.
     pub(super) fn park_behind_long_calls(&mut self, now: Duration) {
-        for queue_id in self.select(|queue| queue.has_new_long_call(now)) {
+        for queue_id in in_order(self.queues_in_call().filter(|(_, queue)| queue.has_new_long_call(now))) {
             self.update_queue(queue_id, |queue, _, ledger| queue.park_behind_call(ledger));
         }
         self.admit();
@@ -585,9 +659,7 @@ impl Buffer {
         if queue.is_handed_out(position) {
             return Removal::HandedOut;
         }
-        if position == 0 && queue.state().waits_for_time() {
-            self.timers.retain(|Reverse(timer)| timer.queue_id != queue_id || mutant!(KeepDelayOfRemoved));
-        } else if position == 0 {
+        if position == 0 {
             self.withdraw(queue_id);
         }
         self.update_queue(queue_id, |queue, _, ledger| queue.remove(position, ledger));
@@ -626,14 +698,9 @@ impl Buffer {
 
     /// Returns whether the messages that are handed out may retain their keys.
     ///
-    /// Beside one that runs in shard order, the next owner could start nothing anyway. The end of one that
-    /// runs alone must be stored before any other starts, which needs the session, unless it is overdue.
+    /// Beside one that runs in shard order, the next owner could start nothing anyway.
     pub(crate) fn may_retain(&self) -> bool {
-        let mut running = self.queues.iter().filter(|(_, queue)| queue.is_handed_out(0));
-        running.all(|(queue_id, queue)| {
-            let is_alone = queue.slots.front().is_none_or(|slot| slot.isolation == Isolation::Alone);
-            queue_id.is_some() && (!is_alone || matches!(queue.state(), KeyState::Overdue { .. }))
-        })
+        !self.in_call.contains(&None)
     }
 
     /// Takes out the messages that are handed out. [`Self::clear`] must follow.
@@ -653,10 +720,18 @@ impl Buffer {
         for slot in running.values().flat_map(|queue| &queue.slots) {
             self.ledger.add(slot);
         }
+        self.in_call = running.keys().copied().collect();
         self.queues = running;
         // The next read of the requests finds those that Redis has kept.
         self.gate.skip_requests.clear();
     }
+}
+
+/// Sorts queues by their first messages. Their IDs are random, and a simulation must be repeatable.
+fn in_order<'a>(queues: impl Iterator<Item = (QueueId, &'a KeyQueue)>) -> Vec<QueueId> {
+    let mut queues: Vec<_> = queues.map(|(queue_id, queue)| (queue.first_id(), queue_id)).collect();
+    queues.sort_unstable();
+    queues.into_iter().map(|(_, queue_id)| queue_id).collect()
 }
 
 impl Arrival {

@@ -1,18 +1,23 @@
 //! Describes a buffer's keys for its shard's report (protocol: "Reports"), health and log.
+//!
+//! Most descriptions come from the [index](super::index), and are as old as its last
+//! [refresh](Buffer::refresh_index).
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use foldhash::HashMap;
-use rsc_protocol::key_list::{ListedKey, page_of};
+use rsc_protocol::key_list::{KeyPage, ListedKey};
 use rsc_protocol::monitoring::EntryId;
-use rsc_protocol::pending::{self, BlockedMessages, KeyReport, MAX_REPORTED_KEYS, shorten_error};
+use rsc_protocol::pending::{
+    self, BlockedMessages, FailingKeys, KeyReport, MAX_REPORTED_KEYS, shorten_error,
+};
 
+use super::index::{Counted, PageChange, Row, RowId};
 use super::{Arrival, Buffer, QueueId};
-use crate::interface::request::KeyPages;
 use crate::schedule::key_queue::KeyQueue;
-use crate::schedule::key_state::{HeldBy, KeyState, LastAttempt};
+use crate::schedule::key_state::{HeldBy, KeyState, LastAttempt, Wait};
 use crate::schedule::slot::FailedMessage;
 
 /// A key that is not blocked is reported if it has at least this many messages.
@@ -26,87 +31,205 @@ const ROWS_FOR_RUNNING: usize = 10;
 /// More rows would not fit into a page of the key list, so they are not built.
 const MAX_KEYS_PER_PAGE: usize = 100;
 
-/// The result of [`Buffer::waiting_messages`].
-pub(crate) struct WaitingMessages {
+/// How many blocked keys, besides the oldest, are checked per round for being still pending.
+const CHECKS_PER_ROUND: usize = 256;
+
+/// The parts of a shard's report that describe its keys. See [`pending::ShardReport`].
+pub(crate) struct KeySummary {
+    pub(crate) blocked_keys: u64,
+    pub(crate) failing: Option<FailingKeys>,
     pub(crate) blocked: Option<BlockedMessages>,
     /// The oldest message that waits only for its turn, or is in a short call.
     pub(crate) queued_id: Option<EntryId>,
+    pub(crate) keys: Vec<KeyReport>,
+}
+
+/// The result of [`Buffer::retried_messages`].
+pub(crate) struct RetriedMessages {
+    pub(crate) messages: BTreeMap<EntryId, QueueId>,
+    /// Where the next round goes on.
+    pub(crate) next: EntryId,
 }
 
 impl Buffer {
-    /// Returns when the last of the messages that are still running was handed out.
-    pub(in crate::schedule) fn newest_running_since(&self) -> Option<Duration> {
-        self.queues.values().filter_map(|queue| queue.state().in_call_since()).max()
-    }
-
-    /// Returns the oldest message that has failed and blocks its queue.
-    pub(crate) fn oldest_failure(&self) -> Option<FailedMessage> {
-        self.queues.values().filter_map(KeyQueue::failed).min_by_key(|failed| failed.id)
-    }
-
-    /// Divides the messages into those that wait for a blocked key, and those that wait only for their turn.
-    /// The keys of long calls are in neither part.
+    /// Brings the index up to date, by visiting the keys that have changed and those that are running.
     ///
     /// `has_failed` says whether the key with this hash has failed in an earlier message, and not succeeded since.
-    pub(crate) fn waiting_messages(
-        &self,
-        now: Duration,
-        has_failed: impl Fn(Option<u32>) -> bool,
-    ) -> WaitingMessages {
-        let mut waiting = WaitingMessages { blocked: None, queued_id: None };
-        for queue in self.queues.values() {
-            let Some(id) = queue.first_id() else { continue };
-            let state = reported_state(queue, now);
-            let is_moving = matches!(state, pending::KeyState::Busy | pending::KeyState::Running)
-                && queue.last_attempt() == LastAttempt::Inconclusive
-                && !has_failed(queue.first_key_hash());
-            if !is_moving {
-                let blocked = waiting.blocked.get_or_insert(BlockedMessages { count: 0, oldest_id: id });
-                blocked.count += queue.len() as u64;
-                blocked.oldest_id = blocked.oldest_id.min(id);
-            } else if state == pending::KeyState::Busy {
-                waiting.queued_id = Some(waiting.queued_id.map_or(id, |oldest| oldest.min(id)));
-            }
-        }
-        waiting
-    }
-
-    /// Returns for how long each key has been failing, if its last attempt has failed.
-    pub(in crate::schedule) fn failing_times(&self, now: Duration) -> impl Iterator<Item = Duration> {
-        self.queues.values().filter_map(last_failure).map(move |failed| failed.failure.failing_time.at(now))
-    }
-
-    /// Returns the first message of each key that has failed or waits for another attempt.
-    pub(crate) fn retried(&self) -> impl Iterator<Item = (EntryId, QueueId)> {
-        // The message of a discarded call may be in its queue a second time, and that copy has to stay.
-        let is_retried = |queue: &KeyQueue| {
-            queue.state().waits_for_time() || (queue.failed().is_some() && !queue.discards_results)
-        };
-        let queues = self.queues.iter().filter(move |(_, queue)| is_retried(queue));
-        queues.filter_map(|(queue_id, queue)| Some((queue.first_id()?, *queue_id)))
-    }
-
-    /// Returns the number of blocked keys, and rows for the most urgent of them plus the longest
-    /// remaining queues.
-    pub(crate) fn report(&self, now: Duration) -> (usize, Vec<KeyReport>) {
-        select(self.candidates(now), now)
-    }
-
-    /// Returns the pages of the shard's key list. `clock_origin` is the time since 1970 at which `now` was zero.
-    pub(crate) fn list_keys(&self, now: Duration, clock_origin: Duration) -> KeyPages {
-        let due_times: HashMap<QueueId, Duration> =
-            self.timers.iter().map(|Reverse(timer)| (timer.queue_id, timer.due)).collect();
-        let mut pages = KeyPages::new();
-        for candidate in self.candidates(now) {
-            let page = pages.entry(page_of(candidate.key_hash)).or_default();
-            if page.keys.len() == MAX_KEYS_PER_PAGE {
-                page.is_cut_short = true;
+    pub(crate) fn refresh_index(&mut self, now: Duration, has_failed: impl Fn(Option<u32>) -> bool) {
+        let mut retained = self.retained_rows();
+        let mut behind_retained: HashMap<QueueId, (u32, u64)> = HashMap::default();
+        let former_volatile = std::mem::take(&mut self.index.volatile);
+        let mut to_visit = std::mem::take(&mut self.changed);
+        to_visit.extend(former_volatile.iter().filter_map(queue_of_row));
+        // The row of a call changes with time, and that of the messages without a key with the arrivals.
+        to_visit.extend(self.in_call.iter().chain([&None]));
+        for queue_id in to_visit {
+            let Some(queue) = self.queues.get_mut(&queue_id) else {
+                self.index.set(RowId::Queue(queue_id), None);
                 continue;
+            };
+            queue.is_changed = false;
+            // A message without a key delays all later ones.
+            let waiting_outside = if queue_id.is_none() { self.arrivals.len() } else { 0 };
+            let mut row = queue_row(queue, waiting_outside, now, &has_failed);
+            if let Some(key_hash) = queue.parked.front().and_then(|parked| parked.key_hash)
+                && retained.contains_key(&key_hash)
+            {
+                behind_retained.insert(queue_id, (key_hash, queue.len() as u64));
+                row = row.map(|row| Row { is_listed: false, ..row });
             }
-            let due = candidate.queue.and_then(|(queue_id, _)| due_times.get(&queue_id).copied());
-            page.keys.push(candidate.to_listed_key(due, clock_origin));
+            self.index.set(RowId::Queue(queue_id), row);
         }
-        pages
+
+        for (queue_id, (key_hash, messages)) in behind_retained {
+            retained.entry(key_hash).and_modify(|row| row.length += messages);
+            self.index.volatile.push(RowId::Queue(queue_id));
+        }
+        for row_id in former_volatile {
+            if matches!(row_id, RowId::Retained(key_hash) if !retained.contains_key(&key_hash)) {
+                self.index.set(row_id, None);
+            }
+        }
+        for (key_hash, row) in retained {
+            self.index.set(RowId::Retained(key_hash), Some(row));
+            self.index.volatile.push(RowId::Retained(key_hash));
+        }
+        self.index.set(RowId::FirstArrival, self.shard_behind_overdue_call());
+    }
+
+    /// Returns a row for each key that runs in a former owner, by its hash.
+    fn retained_rows(&self) -> HashMap<u32, Row> {
+        let mut rows: HashMap<u32, Row> = HashMap::default();
+        for (id, key_hash) in self.running_elsewhere() {
+            let first = Row { attempts: 1, ..plain_row(*id, Some(*key_hash), pending::KeyState::Running) };
+            rows.entry(*key_hash).or_insert(first).length += 1;
+        }
+        rows
+    }
+
+    /// Returns the first message, if it has no queue yet because the whole shard waits for an overdue call.
+    fn shard_behind_overdue_call(&self) -> Option<Row> {
+        let Some((_, Arrival::Parked(first))) = self.arrivals.front() else { return None };
+        let is_waiting =
+            self.queues.is_empty() && self.gate.held_by(first.key_hash, first.epoch) == HeldBy::OverdueCall;
+        is_waiting.then(|| Row {
+            attempts: first.attempts().count,
+            length: self.arrivals.len() as u64,
+            ..plain_row(first.id, first.key_hash, pending::KeyState::Overdue)
+        })
+    }
+
+    /// Returns the queue that has a row's key and error. For a retained key, only the former owner has them.
+    fn queue_for_row(&self, row_id: RowId) -> Option<&KeyQueue> {
+        self.queues.get(&queue_of_row(&row_id)?)
+    }
+
+    /// Returns when the last of the messages that are still running was handed out.
+    pub(in crate::schedule) fn newest_running_since(&self) -> Option<Duration> {
+        self.queues_in_call().filter_map(|(_, queue)| queue.state().in_call_since()).max()
+    }
+
+    /// Returns the oldest message that has failed, and is running or waits for its retry.
+    pub(crate) fn oldest_failure(&self) -> Option<FailedMessage> {
+        let failing = pending::KeyState::Failing;
+        let waiting = self.index.by_state(failing).take_while(|(_, row)| row.state == failing);
+        let oldest_waiting = waiting.filter_map(|(row_id, _)| self.queue_for_row(row_id)?.failed()).take(1);
+        let running = self.queues_in_call().filter_map(|(_, queue)| queue.failed());
+        oldest_waiting.chain(running).min_by_key(|failed| failed.id)
+    }
+
+    /// Returns some of the messages that have failed or wait for another attempt: the oldest ones, and a page
+    /// of others from `first` on.
+    pub(crate) fn retried_messages(&self, first: EntryId) -> RetriedMessages {
+        let oldest = self.index.blocked_from(EntryId::MIN).take(MAX_REPORTED_KEYS);
+        let mut others = self.index.blocked_from(first);
+        let mut messages = BTreeMap::new();
+        for (id, row_id) in oldest.chain(others.by_ref().take(CHECKS_PER_ROUND)) {
+            let Some(queue_id) = queue_of_row(&row_id) else { continue };
+            // The message of a discarded call may be in its queue a second time, and that copy has to stay.
+            let is_retried = |queue: &KeyQueue| {
+                queue.state().is_blocked() || (queue.failed().is_some() && !queue.discards_results)
+            };
+            if self.queues.get(&queue_id).is_some_and(is_retried) {
+                messages.insert(id, queue_id);
+            }
+        }
+        RetriedMessages { messages, next: others.next().map_or(EntryId::MIN, |(id, _)| id) }
+    }
+
+    /// Returns whether any message waits for a blocked key.
+    pub(crate) fn has_blocked_messages(&self) -> bool {
+        self.index.blocked_messages().is_some()
+    }
+
+    /// Counts the blocked keys, and describes the most urgent of them plus the longest remaining queues.
+    pub(crate) fn summary(&self, now: Duration) -> KeySummary {
+        // No other row could be selected.
+        let most_urgent = self.index.by_state(pending::KeyState::Failing).take(MAX_REPORTED_KEYS);
+        let running = self.index.by_state(pending::KeyState::Running).take(ROWS_FOR_RUNNING);
+        let longest = self.index.by_length().take(MAX_REPORTED_KEYS);
+        let mut rows: Vec<(RowId, &Row)> = most_urgent.chain(running).chain(longest).collect();
+        rows.sort_unstable_by_key(|(row_id, row)| (row.state, row.id, *row_id));
+        rows.dedup_by_key(|(row_id, _)| *row_id);
+        select(&mut rows);
+        KeySummary {
+            blocked_keys: self.index.blocked_keys(),
+            failing: self.index.failing_keys(now),
+            blocked: self.index.blocked_messages(),
+            queued_id: self.index.oldest_queued(),
+            keys: rows.into_iter().map(|(row_id, row)| self.to_key_report(row_id, row, now)).collect(),
+        }
+    }
+
+    fn to_key_report(&self, row_id: RowId, row: &Row, now: Duration) -> KeyReport {
+        let queue = self.queue_for_row(row_id);
+        KeyReport {
+            id: row.id,
+            state: row.state,
+            key: queue.and_then(KeyQueue::first_key),
+            attempts: row.attempts,
+            last_error: queue.and_then(KeyQueue::failed).as_ref().map(short_error),
+            queue_length: row.length,
+            running_ms: queue.and_then(|queue| running_ms(queue, now)),
+        }
+    }
+
+    /// Returns the pages of the key list that have changed since the last call.
+    pub(crate) fn take_changed_pages(&mut self) -> BTreeMap<u8, PageChange> {
+        self.index.take_changed_pages()
+    }
+
+    /// Returns one page of the shard's key list. `clock_origin` is the time since 1970 at which the consumer's
+    /// clock read zero.
+    pub(crate) fn key_page(&self, number: u8, clock_origin: Duration) -> KeyPage {
+        let mut rows: Vec<(RowId, &Row)> = self.index.page(number).collect();
+        rows.sort_unstable_by_key(|(_, row)| (row.state, row.id));
+        let is_cut_short = rows.len() > MAX_KEYS_PER_PAGE;
+        let listed = rows.into_iter().take(MAX_KEYS_PER_PAGE);
+        let keys = listed.map(|(row_id, row)| self.to_listed_key(row_id, row, clock_origin)).collect();
+        KeyPage { keys, is_cut_short }
+    }
+
+    fn to_listed_key(&self, row_id: RowId, row: &Row, clock_origin: Duration) -> ListedKey {
+        let queue = self.queue_for_row(row_id);
+        let failed = queue.and_then(KeyQueue::failed);
+        let retry_at = queue.map(KeyQueue::retry_at).unwrap_or_default();
+        ListedKey {
+            hash: row.key_hash,
+            key: queue.and_then(KeyQueue::first_key),
+            id: row.id,
+            state: row.state,
+            attempts: row.attempts,
+            waiting: match (row_id, queue) {
+                // The keys of a shard that runs in order share one queue.
+                (RowId::Queue(None), Some(queue)) => queue.len_of_first_key() as u64,
+                _ => row.length,
+            },
+            error: failed.as_ref().map(short_error),
+            failing_ms: failed.map(|failed| to_millis(failed.failing_for(retry_at))),
+            due_at: row.due.map(|due| to_millis(clock_origin.saturating_add(due))),
+            is_in_streak: false,
+        }
     }
 
     /// Returns whether any key of the shard may be waiting for a message of another key.
@@ -114,59 +237,61 @@ impl Buffer {
         let is_blocked = |queue| reported_state(queue, now) != pending::KeyState::Busy;
         self.is_whole_shard_waiting() || self.queues.get(&None).is_some_and(is_blocked)
     }
+}
 
-    /// Returns the blocked and the busy keys, by state and age.
-    fn candidates(&self, now: Duration) -> Vec<Candidate<'_>> {
-        let mut retained: BTreeMap<u32, Candidate<'_>> = BTreeMap::new();
-        for (id, key_hash) in self.running_elsewhere() {
-            retained.entry(*key_hash).or_insert(Candidate::retained(*id, *key_hash)).queue_length += 1;
-        }
-        let mut candidates = Vec::new();
-        for (queue_id, queue) in &self.queues {
-            let Some(id) = queue.first_id() else { continue };
-            if let Some(key_hash) = queue.parked.front().and_then(|parked| parked.key_hash)
-                && let Some(running) = retained.get_mut(&key_hash)
-            {
-                running.queue_length += queue.len() as u64;
-                continue;
-            }
-            let state = reported_state(queue, now);
-            // A message without a key delays all later ones.
-            let length = queue.len() + if queue_id.is_none() { self.arrivals.len() } else { 0 };
-            if state != pending::KeyState::Busy || length >= MIN_REPORTED_LENGTH {
-                let attempts = queue.attempts();
-                let key_hash = queue.first_key_hash();
-                let queue = Some((*queue_id, queue));
-                candidates.push(Candidate {
-                    id,
-                    key_hash,
-                    state,
-                    attempts,
-                    queue_length: length as u64,
-                    queue,
-                });
-            }
-        }
-        candidates.extend(retained.into_values());
-        candidates.extend(self.shard_behind_overdue_call());
-        candidates.sort_unstable_by_key(|candidate| (candidate.state, candidate.id));
-        candidates
+fn queue_of_row(row_id: &RowId) -> Option<QueueId> {
+    match row_id {
+        RowId::Queue(queue_id) => Some(*queue_id),
+        RowId::Retained(_) | RowId::FirstArrival => None,
     }
+}
 
-    /// Returns the first message, if it has no queue yet because the whole shard waits for an overdue call.
-    fn shard_behind_overdue_call(&self) -> Option<Candidate<'_>> {
-        let Some((_, Arrival::Parked(first))) = self.arrivals.front() else { return None };
-        let is_waiting =
-            self.queues.is_empty() && self.gate.held_by(first.key_hash, first.epoch) == HeldBy::OverdueCall;
-        is_waiting.then(|| Candidate {
-            id: first.id,
-            key_hash: first.key_hash,
-            state: pending::KeyState::Overdue,
-            attempts: first.attempts().count,
-            queue_length: self.arrivals.len() as u64,
-            queue: None,
-        })
+/// Returns a listed row without attempts or messages.
+fn plain_row(id: EntryId, key_hash: Option<u32>, state: pending::KeyState) -> Row {
+    Row {
+        id,
+        key_hash,
+        state,
+        attempts: 0,
+        length: 0,
+        due: None,
+        failing_time: None,
+        counts_as: Counted::Neither,
+        is_listed: true,
     }
+}
+
+/// Describes a queue for which this many messages are `waiting_outside` it.
+fn queue_row(
+    queue: &KeyQueue,
+    waiting_outside: usize,
+    now: Duration,
+    has_failed: impl Fn(Option<u32>) -> bool,
+) -> Option<Row> {
+    let key_hash = queue.first_key_hash();
+    let state = reported_state(queue, now);
+    let length = queue.len() + waiting_outside;
+    let is_healthy = queue.last_attempt() == LastAttempt::Inconclusive && !has_failed(key_hash);
+    let last_failure = queue.failed().filter(|_| queue.last_attempt() == LastAttempt::Failed);
+    Some(Row {
+        id: queue.first_id()?,
+        key_hash,
+        state,
+        attempts: queue.attempts(),
+        length: length as u64,
+        due: match queue.state().wait() {
+            Some(Wait::Time(due)) => Some(due),
+            // A retry that waits for a free handler was due in the past.
+            _ => (state == pending::KeyState::Failing).then(|| queue.retry_at()),
+        },
+        failing_time: last_failure.map(|failed| failed.failure.failing_time),
+        counts_as: match state {
+            pending::KeyState::Busy if is_healthy => Counted::Queued,
+            pending::KeyState::Running if is_healthy => Counted::Neither,
+            _ => Counted::Blocked(queue.len() as u64),
+        },
+        is_listed: state != pending::KeyState::Busy || length >= MIN_REPORTED_LENGTH,
+    })
 }
 
 /// Returns a key's state as its report has it.
@@ -189,11 +314,6 @@ fn reported_state(queue: &KeyQueue, now: Duration) -> pending::KeyState {
     }
 }
 
-/// Returns a queue's first message if it has failed, and the handler has not declined it since.
-fn last_failure(queue: &KeyQueue) -> Option<FailedMessage> {
-    queue.failed().filter(|_| queue.last_attempt() == LastAttempt::Failed)
-}
-
 /// Returns the milliseconds for which a queue's first message has been in a long or overdue call.
 fn running_ms(queue: &KeyQueue, now: Duration) -> Option<u64> {
     let elapsed = now.saturating_sub(queue.state().in_call_since()?);
@@ -201,80 +321,23 @@ fn running_ms(queue: &KeyQueue, now: Duration) -> Option<u64> {
     is_reported.then(|| to_millis(elapsed))
 }
 
-/// A key that could be reported. Its texts are copied only if it is selected.
-struct Candidate<'a> {
-    id: EntryId,
-    key_hash: Option<u32>,
-    state: pending::KeyState,
-    attempts: u64,
-    queue_length: u64,
-    /// Has its key and error. For a retained key, only the former owner has them.
-    queue: Option<(QueueId, &'a KeyQueue)>,
-}
-
-impl Candidate<'_> {
-    fn retained(id: EntryId, key_hash: u32) -> Self {
-        let state = pending::KeyState::Running;
-        Candidate { id, key_hash: Some(key_hash), state, attempts: 1, queue_length: 0, queue: None }
-    }
-
-    fn to_row(&self, now: Duration) -> KeyReport {
-        let queue = self.queue.map(|(_, queue)| queue);
-        KeyReport {
-            id: self.id,
-            state: self.state,
-            key: queue.and_then(KeyQueue::first_key),
-            attempts: self.attempts,
-            last_error: queue.and_then(KeyQueue::failed).as_ref().map(short_error),
-            queue_length: self.queue_length,
-            running_ms: queue.and_then(|queue| running_ms(queue, now)),
-        }
-    }
-
-    /// `due` is the end of the key's delay, if it has one. The row has no value that changes with time alone.
-    fn to_listed_key(&self, due: Option<Duration>, clock_origin: Duration) -> ListedKey {
-        let queue = self.queue.map(|(_, queue)| queue);
-        let failed = queue.and_then(KeyQueue::failed);
-        let retry_at = queue.map(KeyQueue::retry_at).unwrap_or_default();
-        // A retry that waits for a free handler was due in the past.
-        let due = due.or((self.state == pending::KeyState::Failing).then_some(retry_at));
-        ListedKey {
-            hash: self.key_hash,
-            key: queue.and_then(KeyQueue::first_key),
-            id: self.id,
-            state: self.state,
-            attempts: self.attempts,
-            waiting: match self.queue {
-                // The keys of a shard that runs in order share one queue.
-                Some((None, queue)) => queue.len_of_first_key() as u64,
-                _ => self.queue_length,
-            },
-            error: failed.as_ref().map(short_error),
-            failing_ms: failed.map(|failed| to_millis(failed.failure.failing_time.at(retry_at))),
-            due_at: due.map(|due| to_millis(clock_origin.saturating_add(due))),
-            is_in_streak: false,
-        }
-    }
-}
-
 fn short_error(failed: &FailedMessage) -> String {
-    shorten_error(&failed.failure.error).to_owned()
+    shorten_error(failed.error()).to_owned()
 }
 
 fn to_millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Returns the number of blocked candidates, and the rows to report, the most urgent first.
-fn select(mut candidates: Vec<Candidate<'_>>, now: Duration) -> (usize, Vec<KeyReport>) {
-    let failing = candidates.partition_point(|candidate| candidate.state == pending::KeyState::Failing);
-    let running =
-        candidates[failing..].partition_point(|candidate| candidate.state <= pending::KeyState::Overdue);
-    let blocked = candidates.partition_point(|candidate| candidate.state < pending::KeyState::Busy);
+/// Keeps the rows to report, the most urgent first. They must be sorted by state and age.
+fn select(rows: &mut Vec<(RowId, &Row)>) {
+    let failing = rows.partition_point(|(_, row)| row.state == pending::KeyState::Failing);
+    let running = rows[failing..].partition_point(|(_, row)| row.state <= pending::KeyState::Overdue);
+    let blocked = rows.partition_point(|(_, row)| row.state < pending::KeyState::Busy);
 
     let reserved = running.min(ROWS_FOR_RUNNING);
-    candidates[..failing + reserved].rotate_right(reserved);
+    rows[..failing + reserved].rotate_right(reserved);
     let urgent = blocked.min(MAX_REPORTED_KEYS - ROWS_BY_QUEUE_LENGTH);
-    candidates[urgent..].sort_by_key(|candidate| Reverse(candidate.queue_length));
-    (blocked, candidates.iter().take(MAX_REPORTED_KEYS).map(|candidate| candidate.to_row(now)).collect())
+    rows[urgent..].sort_by_key(|(_, row)| Reverse(row.length));
+    rows.truncate(MAX_REPORTED_KEYS);
 }

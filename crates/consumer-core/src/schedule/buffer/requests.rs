@@ -1,6 +1,5 @@
 //! Applies an operator's requests to the keys of a buffer (protocol: "Requests").
 
-use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::BuildHasher;
 use std::sync::Arc;
@@ -38,7 +37,7 @@ impl Buffer {
             let queue = &self.queues[&queue_id];
             if Some(queue.attempts()) > requested_after(queue) {
                 ended.extend(queue.first_id());
-            } else if queue.state().waits_for_time() {
+            } else if queue.state().is_blocked() {
                 ended.extend(queue.first_id());
                 due.push(queue_id);
             }
@@ -90,7 +89,7 @@ impl Buffer {
     /// Chooses the state of queues again, after a request to skip their first messages has begun or ended.
     fn reconsider(&mut self, queue_ids: Vec<QueueId>, now: Duration) {
         let (delayed, others): (Vec<QueueId>, Vec<QueueId>) =
-            queue_ids.into_iter().partition(|queue_id| self.queues[queue_id].state().waits_for_time());
+            queue_ids.into_iter().partition(|queue_id| self.queues[queue_id].state().is_blocked());
         for queue_id in others {
             self.withdraw(queue_id);
             self.reschedule(queue_id);
@@ -102,8 +101,6 @@ impl Buffer {
         if queue_ids.is_empty() {
             return;
         }
-        let ending: HashSet<QueueId> = queue_ids.iter().copied().collect();
-        self.timers.retain(|Reverse(timer)| !ending.contains(&timer.queue_id));
         for queue_id in queue_ids {
             self.update_queue(*queue_id, |queue, _, ledger| queue.end_delay(now, ledger));
         }

@@ -1,14 +1,14 @@
 use rsc_protocol::envelope;
 use rsc_protocol::hash::key_hash;
 use rsc_protocol::ordering::{HeldKey, KeyWatermark};
-use rsc_protocol::pending::{KeyState, MAX_REPORTED_KEYS};
+use rsc_protocol::pending::{KeyReport, KeyState, MAX_REPORTED_KEYS};
 
 use super::*;
 use crate::model::entry::{Entry, Field};
 use crate::model::retry::Attempts;
 use crate::model::settings::{BatchLimits, Order};
 use crate::schedule::buffer::fetch::FetchRequest;
-use crate::schedule::{Disposition, FailingTime, Failure, StoredCount};
+use crate::schedule::{Disposition, FailingTime, Failure, Isolation, StoredCount};
 
 const DELAY: Duration = Duration::from_secs(1);
 const SHARE: usize = 1 << 20;
@@ -60,12 +60,19 @@ impl Shard {
         self.fetches += plan.messages.len();
         let mut taken = Vec::new();
         for queue_id in self.buffer.select(|queue| queue.state().lane().is_some()) {
-            let mut batch = Batch::new(BatchLimits { messages: usize::MAX, per_key }, 1, true);
+            let mut batch = Batch::new(BatchLimits { messages: usize::MAX, per_key }, 1);
             self.buffer.take(queue_id, &mut batch, Duration::ZERO, |slot| taken.push((queue_id, slot)));
         }
         let numbers: Vec<u64> = taken.iter().map(|(_, slot)| slot.entry.position.milliseconds).collect();
         assert_eq!(numbers, expected);
         taken
+    }
+
+    /// Returns the number of blocked keys, and the report's rows.
+    fn report(&mut self, now: Duration) -> (u64, Vec<KeyReport>) {
+        self.buffer.refresh_index(now, |_| false);
+        let summary = self.buffer.summary(now);
+        (summary.blocked_keys, summary.keys)
     }
 
     /// Returns the number of messages that finished.
@@ -127,7 +134,7 @@ fn reports_the_longest_queue_among_many_blocked_keys() {
     let busy = Shard::new(&format!("{blocked}{}", "a".repeat(12)), Watermarks::default());
     shard.messages = busy.messages;
     (26..38).for_each(|number| shard.push(number));
-    let (count, keys) = shard.buffer.report(Duration::ZERO);
+    let (count, keys) = shard.report(Duration::ZERO);
     assert_eq!((count, keys.len(), keys[0].state), (26, MAX_REPORTED_KEYS, KeyState::Delayed));
     assert!(keys.iter().any(|key| key.state == KeyState::Busy && key.queue_length == 12));
 }
@@ -141,7 +148,7 @@ fn reports_a_key_as_delayed_only_while_it_is_put_off() {
     }
     // The second key's wait is over, and it only needs its turn.
     shard.buffer.start_retries(DELAY);
-    let (_, rows) = shard.buffer.report(DELAY);
+    let (_, rows) = shard.report(DELAY);
     let states: Vec<_> = rows.iter().map(|row| (row.id.milliseconds, row.state)).collect();
     assert_eq!(states, [(0, KeyState::Delayed)]);
 }
@@ -157,7 +164,7 @@ fn failures_do_not_hide_a_running_handler_or_a_long_queue() {
     }
     shard.messages = Shard::new(&format!("{failing}a{}", "b".repeat(12)), Watermarks::default()).messages;
     (21..33).for_each(|number| shard.push(number));
-    let (blocked, rows) = shard.buffer.report(Duration::from_secs(2));
+    let (blocked, rows) = shard.report(Duration::from_secs(2));
     assert_eq!((blocked, rows.len(), rows[0].state), (21, MAX_REPORTED_KEYS, KeyState::Running));
     assert!(rows.iter().any(|row| row.state == KeyState::Busy));
 }
@@ -309,11 +316,11 @@ fn overdue_call_stops_what_its_delivery_would() {
         let mut shard = Shard::new(keys, Watermarks::default());
         shard.buffer.set_overdue(&overdue, 0, &overdue.added_since(&OverdueKeys::default()));
         shard.take(1, started);
-        let (_, rows) = shard.buffer.report(Duration::ZERO);
+        let (_, rows) = shard.report(Duration::ZERO);
         assert!(rows.iter().all(|row| row.state == KeyState::Overdue), "{keys}: {rows:?}");
         assert_eq!(Vec::from_iter(rows.iter().map(|row| row.id.milliseconds)), reported, "{keys}");
 
         shard.buffer.set_overdue(&Arc::default(), 0, &[]);
-        assert_eq!(shard.buffer.report(Duration::ZERO).0, 0, "{keys}");
+        assert_eq!(shard.report(Duration::ZERO).0, 0, "{keys}");
     }
 }

@@ -19,10 +19,9 @@ fn random_schedules_catch_broken_rules() {
         Mutant::PassKeyless,
         Mutant::KeepReadyWhenHeld,
         Mutant::StartEarly,
-        Mutant::KeepDelayOfRemoved,
         Mutant::CountDeleted,
         Mutant::ForgetWaiting,
-        Mutant::StartBesideOthers,
+        Mutant::PrimeSuspectsRunTogether,
     ] {
         let seed = with(mutant, || random::first_failing_seed(random::SEEDS));
         println!("{mutant:?} is caught by seed {}", seed.unwrap_or_else(|| panic!("{mutant:?} survives")));

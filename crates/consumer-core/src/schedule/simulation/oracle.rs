@@ -45,7 +45,7 @@ pub(super) struct Oracle {
     ahead_in_sequence: BTreeMap<Sequence, BTreeSet<Number>>,
     last_batch: BTreeMap<Sequence, Vec<Number>>,
     running: BTreeSet<Number>,
-    running_alone: Option<Number>,
+    running_suspect: Option<Number>,
 }
 
 impl Oracle {
@@ -67,7 +67,7 @@ impl Oracle {
             ahead_in_sequence,
             last_batch: BTreeMap::new(),
             running: BTreeSet::new(),
-            running_alone: None,
+            running_suspect: None,
         }
     }
 
@@ -100,18 +100,17 @@ impl Oracle {
     pub(super) fn start(&mut self, slots: &[&Slot], now: Duration) {
         let batch: Vec<Number> = slots.iter().map(|slot| number_of(slot.entry.position)).collect();
         assert!(batch.len() <= self.setup.limits.messages, "batch limit: {batch:?} is too large");
-        assert_eq!(self.running_alone, None, "isolation: {batch:?} starts beside a suspect");
         let mut by_sequence: BTreeMap<Sequence, Vec<Number>> = BTreeMap::new();
         for (slot, &number) in slots.iter().zip(&batch) {
             let companions = by_sequence.entry(self.sequence(number)).or_default();
             assert_eq!(self.predecessor(number, companions), None, "order: {number} starts too soon");
             companions.push(number);
             self.check_start(number, slot, now);
-            let is_suspect = slot.isolation == Isolation::Alone;
+            let is_suspect = slot.attempts.crashes >= 3 && !slot.is_final();
             assert!(batch.len() == 1 || !(is_suspect || slot.is_final()), "isolation: {number} in {batch:?}");
             if is_suspect {
-                assert!(self.running.is_empty(), "isolation: {number} starts beside {:?}", self.running);
-                self.running_alone = Some(number);
+                let other = self.running_suspect.replace(number);
+                assert_eq!(other, None, "isolation: {number} starts beside another prime suspect");
             }
         }
         for (sequence, numbers) in by_sequence {
@@ -142,7 +141,7 @@ impl Oracle {
     pub(super) fn settle(&mut self, slot: &Slot, disposition: Disposition, now: Duration) {
         let number = number_of(slot.entry.position);
         self.running.remove(&number);
-        self.running_alone = None;
+        self.running_suspect.take_if(|suspect| *suspect == number);
         let expectation = &mut self.expected[number];
         expectation.history = Some(History::of(slot));
         expectation.result = Some(disposition);

@@ -97,6 +97,12 @@ impl World {
             self.start_fetch(index);
             self.start_read(index);
         }
+        let turns = &mut self.prime_suspects;
+        let has_moved =
+            self.scheduler.update(self.shards[index].id, |shard| shard.follow_turns(turns, index));
+        if has_moved && let Some(current) = turns.current() {
+            self.notice_change(current);
+        }
     }
 
     /// Does what the tasks do regularly, whether or not they are woken.

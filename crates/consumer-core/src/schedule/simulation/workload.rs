@@ -99,7 +99,7 @@ impl Setup {
             read_ahead: self.read_ahead,
             max_buffered: self.max_buffered,
             max_buffer_bytes: self.share * self.shards,
-            // Longer than any run, because the oracle allows nothing beside a message that runs alone.
+            // Longer than any run.
             handler_timeout: seconds(3_600),
             ..Settings::default()
         }

@@ -15,7 +15,7 @@ use crate::model::watermarks::Watermarks;
 use crate::schedule::buffer::audit;
 use crate::schedule::fair_queue::Turn;
 use crate::schedule::lane::Lane;
-use crate::schedule::{FetchPlan, Scheduler};
+use crate::schedule::{FetchPlan, Scheduler, Turns};
 use crate::shared::attempt::Attempt;
 
 /// The interval at which receivers and readers ask again without having been woken.
@@ -52,6 +52,8 @@ pub(super) struct World {
 
     pub(super) scheduler: Scheduler,
     pub(super) shards: Vec<Tasks>,
+    /// The positions of the shards that have a prime suspect to run.
+    pub(super) prime_suspects: Turns<usize>,
     pub(super) idle_receivers: usize,
     pub(super) is_receiver_woken: bool,
 
@@ -80,6 +82,7 @@ impl World {
             skipped: BTreeSet::new(),
             scheduler,
             shards,
+            prime_suspects: Turns::default(),
             idle_receivers: setup.concurrency,
             is_receiver_woken: false,
             oracle: Oracle::new(setup, &messages),
@@ -147,9 +150,8 @@ impl World {
             assert!(is_tracked, "contents: {ids:?} instead of {:?}", shard.tracked_ids);
             is_fresh_ready |= shard.buffer.next_fresh().is_some();
         }
-        // Only a message that must run alone may keep a fresh one from an idle receiver.
         let is_work_left = self.idle_receivers > 0 && is_fresh_ready;
-        assert!(self.setup.has_crashes || !is_work_left, "wake-up: a receiver is idle beside work");
+        assert!(!is_work_left, "wake-up: a receiver is idle beside work");
     }
 
     pub(super) fn schedule(&mut self, time: Duration, event: Event) {
@@ -195,6 +197,11 @@ impl World {
         self.is_receiver_woken = true;
         for index in 0..self.shards.len() {
             self.recheck(index);
+            if self.has_faults() {
+                let now = self.now;
+                self.scheduler
+                    .update(self.shards[index].id, |shard| audit::check_index(&mut shard.buffer, now));
+            }
         }
         if self.has_faults() && self.now >= self.setup.faults_until {
             self.follow_oldest_epoch();
@@ -207,8 +214,7 @@ impl World {
         while self.idle_receivers > 0 && std::mem::take(&mut self.is_receiver_woken) {
             let mut messages = Vec::new();
             let hand_out = |taken| messages.push(taken);
-            let Some(call) =
-                self.scheduler.take(self.setup.limits, self.idle_receivers, true, self.now, hand_out)
+            let Some(call) = self.scheduler.take(self.setup.limits, self.idle_receivers, self.now, hand_out)
             else {
                 return;
             };

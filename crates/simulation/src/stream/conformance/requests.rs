@@ -107,6 +107,7 @@ impl Pair<'_> {
                 min_idle: Duration::from_millis(self.rng.below(3) as u64 * IDLE_UNIT_MS * 3 / 4),
                 count: 1 + self.rng.below(4),
             },
+            4 if self.rng.chance(0.3) => Request::CountPending,
             4 => Request::LookUpPending(self.random_ids()),
             5 | 6 => Request::Claim(self.random_attempts()),
             7 => Request::StoreAttempts(self.random_attempts()),

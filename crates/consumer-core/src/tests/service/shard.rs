@@ -1,0 +1,171 @@
+//! One shard and its consumer group, in a Redis that loses nothing.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+use std::time::Duration;
+
+use rsc_protocol::envelope;
+use rsc_protocol::hash::key_hash;
+use rsc_protocol::key_list::{KeyPage, ListedKey, page_of};
+use rsc_protocol::monitoring::EntryId;
+use rsc_protocol::retained::RetainedKeys;
+
+use super::Message;
+use crate::*;
+
+#[derive(Default)]
+pub(super) struct Shard {
+    /// The key of each message. Those whose IDs are in the future have not been published yet.
+    messages: BTreeMap<EntryId, usize>,
+    last_delivered: EntryId,
+    pub(super) pending: BTreeMap<EntryId, Pending>,
+    owner: String,
+    key_list: KeyPages,
+    /// The numbers of these messages.
+    pub(super) acknowledged: BTreeSet<usize>,
+    pub(super) dead_letters: Vec<usize>,
+    /// The messages that were looked up one by one.
+    pub(super) lookups: usize,
+}
+
+pub(super) struct Pending {
+    pub(super) consumer: String,
+    count: u64,
+    /// Its idle time, less the time at which it had that, in milliseconds.
+    idle_at_zero: i64,
+}
+
+pub(super) fn number_of(id: EntryId) -> usize {
+    id.sequence as usize - 1
+}
+
+fn millis(time: Duration) -> i64 {
+    time.as_millis() as i64
+}
+
+impl Shard {
+    pub(super) fn append(&mut self, number: usize, message: &Message) {
+        let id = EntryId { milliseconds: millis(message.published_at) as u64, sequence: number as u64 + 1 };
+        self.messages.insert(id, message.key);
+    }
+
+    /// Returns the row of a key in the key list.
+    pub(super) fn listed(&self, key: usize) -> Option<&ListedKey> {
+        let key = key.to_string();
+        let page = self.key_list.get(&page_of(Some(key_hash(key.as_bytes()))))?;
+        page.keys.iter().find(|row| row.is_key(key.as_bytes()))
+    }
+
+    /// Applies a request of the consumer `name`. Returns the reply and how long it waits, unless it never comes.
+    pub(super) fn answer(
+        &mut self,
+        request: &Request,
+        name: &str,
+        now: Duration,
+    ) -> Option<(Duration, Reply)> {
+        let reply = match request {
+            Request::AwaitMessage { after, .. } => {
+                let published_at = Duration::from_millis(self.ids_after(*after).next()?.milliseconds);
+                return Some((published_at.saturating_sub(now), Reply::WaitEnded(WaitEnd::Message)));
+            }
+            Request::AsOwner(check, step) => {
+                self.owner = format!("{}:{}", check.name, check.new_count);
+                self.take_owner_step(step)
+            }
+            Request::Read { count, .. } => self.read(*count, name, now),
+            Request::ReadCursor => Reply::Cursor(Some(self.last_delivered)),
+            Request::ListPending { after, last, min_idle, count } => {
+                let ids = self.pending.range((Bound::Excluded(after), Bound::Unbounded)).map(|(id, _)| id);
+                let rows = ids.take_while(|id| *id <= last).filter_map(|id| self.row(*id, now));
+                Reply::Pending(rows.filter(|row| row.idle >= millis(*min_idle)).take(*count).collect())
+            }
+            Request::CountPending => Reply::PendingCount(self.pending.len()),
+            Request::LookUpPending(ids) => {
+                self.lookups += ids.len();
+                Reply::Pending(ids.iter().filter_map(|id| self.row(*id, now)).collect())
+            }
+            Request::Claim(messages) => {
+                Reply::Entries(self.claim(messages, name, now).into_iter().map(|id| self.entry(id)).collect())
+            }
+            Request::StoreAttempts(messages) => {
+                self.claim(messages, name, now);
+                Reply::Done
+            }
+            Request::ReadKeys { ids, .. } => {
+                let without_payload =
+                    |id: &EntryId| Entry::without_payload(*id, self.key(*id), Vec::new(), 100);
+                Reply::Keys(ids.iter().map(|id| Some(without_payload(id))).collect())
+            }
+            Request::FindDeleted(_) => Reply::Ids(Vec::new()),
+            Request::ReadRequests { .. } => Reply::Requests(Vec::new()),
+            Request::ReadKeyList => Reply::KeyList(self.key_list.clone()),
+            Request::AddDeadLetters { letters, .. } => {
+                self.dead_letters.extend(letters.iter().map(|letter| number_of(letter.entry.position)));
+                Reply::Done
+            }
+            _ => Reply::Done,
+        };
+        Some((Duration::ZERO, reply))
+    }
+
+    fn take_owner_step(&mut self, step: &OwnerStep) -> Reply {
+        match step {
+            OwnerStep::TakeOver => return Reply::Records(RetainedKeys::default()),
+            OwnerStep::Acknowledge(ids) => {
+                for id in ids {
+                    self.pending.remove(id);
+                    self.acknowledged.insert(number_of(*id));
+                }
+            }
+            OwnerStep::StoreReport { pages, .. } => {
+                self.key_list
+                    .extend(pages.iter().map(|(number, json)| (*number, KeyPage::decode(json.as_bytes()))));
+                self.key_list.retain(|_, page| !page.keys.is_empty());
+            }
+            _ => panic!("retained keys are not modelled"),
+        }
+        Reply::Done
+    }
+
+    fn ids_after(&self, after: EntryId) -> impl Iterator<Item = EntryId> {
+        self.messages.range((Bound::Excluded(after), Bound::Unbounded)).map(|(id, _)| *id)
+    }
+
+    fn read(&mut self, count: usize, name: &str, now: Duration) -> Reply {
+        let published =
+            self.ids_after(self.last_delivered).take_while(|id| id.milliseconds as i64 <= millis(now));
+        let ids: Vec<EntryId> = published.take(count).collect();
+        for id in &ids {
+            self.last_delivered = *id;
+            self.pending
+                .insert(*id, Pending { consumer: name.to_owned(), count: 1, idle_at_zero: -millis(now) });
+        }
+        let check = ReadCheck { first_pending: None, owner: self.owner.clone().into_bytes() };
+        Reply::Read { entries: ids.into_iter().map(|id| self.entry(id)).collect(), check: Ok(check) }
+    }
+
+    /// Returns those of the messages that are pending.
+    fn claim(&mut self, messages: &[(EntryId, StoredAttempts)], name: &str, now: Duration) -> Vec<EntryId> {
+        let mut claimed = Vec::new();
+        for (id, stored) in messages {
+            let Some(pending) = self.pending.get_mut(id) else { continue };
+            let idle_at_zero = stored.idle_ms as i64 - millis(now);
+            *pending = Pending { consumer: stored.consumer_name(name), count: stored.count, idle_at_zero };
+            claimed.push(*id);
+        }
+        claimed
+    }
+
+    fn row(&self, id: EntryId, now: Duration) -> Option<PendingEntry> {
+        let Pending { consumer, count, idle_at_zero } = self.pending.get(&id)?;
+        Some(PendingEntry { id, consumer: consumer.clone(), idle: idle_at_zero + millis(now), count: *count })
+    }
+
+    fn key(&self, id: EntryId) -> Vec<u8> {
+        self.messages[&id].to_string().into_bytes()
+    }
+
+    fn entry(&self, id: EntryId) -> Entry {
+        Entry::new(String::new(), id, vec![(envelope::KEY.into(), self.key(id))])
+    }
+}

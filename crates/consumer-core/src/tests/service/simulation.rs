@@ -1,0 +1,68 @@
+//! Thousands of keys in trouble delay no other key, and their statuses stay current.
+
+use rsc_protocol::pending::KeyState;
+
+use super::*;
+
+#[test]
+fn new_owner_knows_the_busy_keys() {
+    let deploy_at = 20 * SECOND;
+    let busy = (0..200 * 150).map(|index| Message::healthy(index % 200, 50 * MILLISECOND));
+    let messages: Vec<Message> = busy.chain(healthy_traffic(1, 35 * SECOND)).collect();
+    for replace_process in [Service::deploy, Service::kill] {
+        let mut service =
+            Service::start(Options { shards_per_stream: 4, ..Options::default() }, messages.clone());
+        service.run_for(deploy_at);
+        replace_process(&mut service);
+        service.run_for(15 * SECOND);
+        let wait = service.longest_healthy_wait(deploy_at);
+        assert!(wait < 2 * SECOND, "{wait:?}");
+    }
+}
+
+#[test]
+fn change_of_state_shows_within_five_seconds_beside_thousands_of_failing_keys() {
+    const KEYS: usize = 5_000;
+    let end = |now, _| if now < 10 * SECOND { End::Failure } else { End::Declined(HOUR) };
+    let changing = (0..KEYS).map(|key| {
+        if key % 50 == 0 { Message { end, ..Message::failing(key) } } else { Message::failing(key) }
+    });
+    let options = Options::with(|settings| settings.max_retry_delay = 4 * SECOND);
+    let mut service = Service::start(options, changing);
+    service.run_for(19 * SECOND);
+    for key in 0..KEYS {
+        let row = service.shards[0].listed(key).unwrap();
+        if key % 50 == 0 {
+            assert_eq!(row.state, KeyState::Delayed, "{key}");
+        } else {
+            let older_attempts =
+                service.starts[key].iter().filter(|start| **start + 5 * SECOND < service.now);
+            assert!(row.attempts >= older_attempts.count() as u64, "{row:?}");
+        }
+    }
+}
+
+#[test]
+fn other_keys_go_on_beside_a_hundred_thousand_postponed_ones() {
+    let postponed = |key| Message { end: |_, _| End::Declined(HOUR), ..Message::failing(key) };
+    let messages = (0..100_000).map(postponed).chain(healthy_traffic(1, 20 * SECOND));
+    let mut service = Service::start(Options { shards_per_stream: 4, ..Options::default() }, messages);
+    service.run_for(20 * SECOND);
+    assert!(service.longest_healthy_wait(15 * SECOND) < 100 * MILLISECOND);
+}
+
+#[test]
+fn hundreds_of_prime_suspects_end_one_after_another_beside_other_keys() {
+    let jobs = (0..300).map(|key| Message::healthy(key, 2 * SECOND));
+    let options = Options::with(|settings| settings.concurrency = 320);
+    let mut service = Service::start(options, jobs.chain(healthy_traffic(1, 700 * SECOND)));
+    for attempts in 1..=3 {
+        service.run_until(|service| service.starts[..300].iter().all(|starts| starts.len() >= attempts));
+        service.kill();
+    }
+    service.run_until(|service| service.shards[0].acknowledged.range(..300).count() == 300);
+    let mut last_starts: Vec<Duration> = service.starts[..300].iter().map(|starts| starts[3]).collect();
+    last_starts.sort_unstable();
+    assert!(last_starts.windows(2).all(|pair| (2_000..2_100).contains(&(pair[1] - pair[0]).as_millis())));
+    assert!(service.longest_healthy_wait(Duration::ZERO) < SECOND);
+}
