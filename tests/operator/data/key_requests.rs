@@ -3,7 +3,7 @@
 use rsc_protocol::ErrorCode;
 use rsc_protocol::hash::key_hash;
 use rsc_protocol::key_list::{page_field, page_of};
-use rsc_protocol::keys::{mailbox_key, shard_key};
+use rsc_protocol::keys::{fence_key, mailbox_key, shard_key};
 use rsc_testkit::{Daemon, Member, RedisServer, Response, Stream, wait_until};
 use serde_json::{Value, json};
 
@@ -124,12 +124,9 @@ async fn status_adds_up_the_rows_that_still_apply() {
     fixture.redis.exec(&["XACK", "orders:0", "g", "1-1"]);
     assert!(fixture.expect_status("a", "BUSY", Some(2)).await["lastError"].is_null());
 
-    fixture.set(0, "retained:g", r#"{"r": {"memberId": "former", "leaseMs": 60000, "stamp": "s"}}"#);
-    fixture.set(
-        0,
-        "retained-keys:g",
-        &json!({"r": [{"keyHash": key_hash(b"a"), "ids": ["1-2"]}]}).to_string(),
-    );
+    let records = r#"{"r": {"memberId": "former", "leaseMs": 60000, "stamp": "s"}}"#;
+    let keys = json!({"r": [{"keyHash": key_hash(b"a"), "ids": ["1-2"]}]}).to_string();
+    fixture.redis.exec(&["HSET", &fence_key("orders", 0), "retained:g", records, "retained-keys:g", &keys]);
     assert_eq!(fixture.expect_status("a", "RUNNING", Some(2)).await["shards"][0]["id"], "1-2");
 }
 
