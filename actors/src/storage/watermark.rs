@@ -21,8 +21,11 @@ const LONG_WAIT: Duration = Duration::from_secs(30);
 const MAX_WAIT: Duration = Duration::from_secs(5);
 /// Most waits end within this time, and need no scan.
 const SCAN_DELAY: Duration = Duration::from_secs(1);
-/// The pause between two rounds of the scan. It limits how often the held keys change.
+/// The shortest pause between two rounds of the scan. It limits how often the held keys change.
 const SCAN_INTERVAL: Duration = Duration::from_millis(500);
+/// A round asks Redis about every key, and each change stores and sends all of them. A pause in proportion
+/// to their number limits that work per second.
+const SCAN_INTERVAL_PER_KEY: Duration = Duration::from_micros(150);
 /// A longer round is interrupted, so that the watermark and finished keys do not wait for it.
 const MAX_ROUND_TIME: Duration = Duration::from_millis(500);
 const MAX_CONCURRENT_SCANS: usize = 4;
@@ -103,6 +106,11 @@ impl Measurement {
         if is_scanning { pause.min(until_round) } else { pause }
     }
 
+    fn scan_interval(&self) -> Duration {
+        let keys = u32::try_from(self.scan.key_count()).unwrap_or(u32::MAX);
+        SCAN_INTERVAL.max(SCAN_INTERVAL_PER_KEY * keys)
+    }
+
     /// Runs the scan's requests until none is left, or for [`MAX_ROUND_TIME`].
     async fn run_round(
         &mut self,
@@ -117,7 +125,7 @@ impl Measurement {
         while Instant::now() < deadline {
             let requests: Vec<_> = self.scan.requests().take(MAX_CONCURRENT_SCANS).collect();
             if requests.is_empty() {
-                self.next_round_at = Instant::now() + SCAN_INTERVAL;
+                self.next_round_at = Instant::now() + self.scan_interval();
                 break;
             }
             let sent_at = Instant::now();

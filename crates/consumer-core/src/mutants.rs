@@ -52,6 +52,8 @@ pub enum Mutant {
     WatermarkIgnored,
     /// Messages that wait for the watermark stay in memory, and keep the other shards from reading.
     WaitingMessagesBuffered,
+    /// A response without held keys leaves the former ones in place.
+    AbsentHeldKeysKept,
     /// A new owner ignores the records of retained keys.
     RecordsIgnored,
     /// A record's lease counts from the reply instead of the request.

@@ -127,6 +127,8 @@ define_mutants! {
     ScanLimitIgnored,
     /// A key is held at its newest epoch instead of its oldest.
     NewestEpochHeld,
+    /// A member's held keys count as current unless its metadata version is older than the group's.
+    HeldKeysKnownByVersion,
     /// The actor sends responses before the commit is confirmed.
     RespondsBeforeCommit,
     /// The actor assumes that a timed-out commit succeeded.

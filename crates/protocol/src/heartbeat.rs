@@ -64,6 +64,10 @@ pub struct HeartbeatRequest {
     /// watermark (extension).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub watermark: Option<u64>,
+    /// The hash of the key watermark that the member has, or empty if it has none. Sending it declares
+    /// that the member uses held keys (extension).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key_watermark_hash: Option<String>,
     /// Milliseconds that the member needs to release a revoked shard. The response has the timeout
     /// that applies (extension).
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -222,6 +226,7 @@ impl HeartbeatRequest {
             ("memberName", self.member_name.as_deref(), false),
             ("instanceId", self.instance_id.as_deref(), true),
             ("metadataToken", self.metadata_token.as_deref(), false),
+            ("keyWatermarkHash", self.key_watermark_hash.as_deref(), false),
         ];
         for (field, text, must_not_be_empty) in texts {
             let Some(text) = text else { continue };
@@ -396,9 +401,12 @@ pub struct HeartbeatResponse {
     /// status does not renew the lease (extension).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub watermark: Option<u64>,
-    /// A higher watermark for all but a few keys. Absent unless the group waits for a resize
-    /// (extension).
+    /// The hash of the key watermark that applies with `watermark`. Absent if none does (extension).
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key_watermark_hash: Option<String>,
+    /// That key watermark. Absent if the request had the same hash (extension).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<crate::key_watermark::EncodedKeyWatermark>))]
     pub key_watermark: Option<KeyWatermark>,
     /// The number of replicas that must confirm the member's writes. Absent if 0 (extension).
     #[serde(default, skip_serializing_if = "crate::routing::is_zero")]

@@ -37,6 +37,7 @@ pub mod instance;
 pub mod key_list;
 pub mod key_operations;
 pub mod key_requests;
+mod key_watermark;
 pub mod keys;
 pub mod lag;
 pub mod memory;

@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::ShardSet;
 use crate::heartbeat::MAX_COUNTER;
+pub use crate::key_watermark::{HeldKey, KeyWatermark};
 
 /// The highest shard count that stored data may contain. It is above any configurable limit, but
 /// small enough to allocate.
@@ -97,31 +98,6 @@ impl ShardLayout {
         (1..=MAX_COUNTER).contains(&self.epoch)
             && self.shard_count.max(self.previous_shard_count) <= MAX_SHARD_COUNT
     }
-}
-
-/// A watermark with exceptions, which lets other keys pass a resize while a few are blocked.
-///
-/// Every unacknowledged message older than `epoch` has its key in `held_keys`, with an epoch no
-/// higher than its own. A consumer must adopt both fields together (protocol: "Held keys").
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct KeyWatermark {
-    /// The highest `rsc-epoch` that may be processed for a key that is not held.
-    pub epoch: u64,
-    /// The keys that still have older messages.
-    pub held_keys: Vec<HeldKey>,
-}
-
-/// A key that has an unacknowledged message from before a resize.
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct HeldKey {
-    /// The key's [`key_hash`](crate::hash::key_hash).
-    pub key_hash: u32,
-    /// The highest `rsc-epoch` that may be processed for this key.
-    pub epoch: u64,
 }
 
 /// Why a whole group waits after a resize, and not only its held keys (protocol: "Held keys").

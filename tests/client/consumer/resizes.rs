@@ -14,8 +14,8 @@ use serde_json::json;
 use tokio::sync::Semaphore;
 
 use crate::support::{
-    EventLog, consumer_builder, failing_handler, gated_handler, ms, pending_entries, recording_handler,
-    setup_with, short_lease, wait_for_heartbeats,
+    EventLog, add_with_distinct_keys, consumer_builder, failing_handler, gated_handler, ms, number,
+    pending_entries, recording_handler, setup_with, short_lease, wait_for_heartbeats,
 };
 
 const KEYS: u64 = 20;
@@ -80,6 +80,41 @@ async fn failed_message_is_redelivered_while_its_key_is_held() {
     redis.exec(&["XACK", "orders:0", "g", &id]);
     wait_until("the held message is delivered", async || others().len() == 39).await;
     assert!(others().iter().all(|(_, deliveries)| *deliveries == 1), "waiting is not an attempt");
+}
+
+/// At first, one more key fails than can be held.
+#[tokio::test]
+async fn healthy_keys_continue_beside_as_many_failing_keys_as_can_be_held() {
+    const FAILING_KEYS: u64 = 10_001;
+    let (redis, daemon, stream, log) = setup_with(1, short_routing).await;
+    add_with_distinct_keys(&redis, 0..FAILING_KEYS).await;
+    let seen = log.clone();
+    let handler = move |message: consumer::Message| {
+        if number(&message) < FAILING_KEYS {
+            return std::future::ready(Err("out of stock"));
+        }
+        seen.record_delivery(&message);
+        std::future::ready(Ok(()))
+    };
+    let hour = ms(3_600_000);
+    let builder = consumer_builder(&daemon, &redis, &log, "a").retry_delay(hour).max_retry_delay(hour);
+    let _consumer = builder.concurrency(16).start(handler).await.unwrap();
+    wait_until("the plan says that the group will stop", async || {
+        let warnings = stream.plan(4).await.warnings.concat();
+        warnings.contains("10001 failing keys") && warnings.contains("will stop until they recover")
+    })
+    .await;
+
+    let (id, ..) = pending_entries(&redis, 0).await.pop().unwrap();
+    redis.exec(&["XACK", "orders:0", "g", &id]);
+    stream.scale(4).await;
+    let builder = Producer::builder().coordinator(daemon.url()).redis(redis.url()).stream("orders");
+    let producer = builder.start().await.unwrap();
+    for (key, number) in [("0", "20000"), ("1", "20001"), ("2", "20002"), ("healthy", "20003")] {
+        producer.publish(Message::new(key).field("number", number)).await.unwrap();
+    }
+    log.wait_for_messages(1).await;
+    assert_eq!(log.numbers(), [20_003]);
 }
 
 #[tokio::test]

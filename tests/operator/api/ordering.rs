@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use rsc_protocol::hash::key_hash;
 use rsc_protocol::keys::{Keys, fence_key};
 use rsc_protocol::lag::GroupLag;
-use rsc_protocol::ordering::{HeldKey, OrderStatus, WaitCause};
+use rsc_protocol::ordering::{HeldKey, KeyWatermark, OrderStatus, WaitCause};
 use rsc_protocol::problems::ProblemKind;
 use rsc_protocol::resize::{MigrationKind, MigrationState};
 use rsc_protocol::{ErrorCode, GroupKey, HeartbeatRequest};
@@ -168,19 +168,22 @@ fn add_keyed(redis: &RedisServer, shard: u32, keys: &[&str], count: u32) {
 /// Long-polls until the member is sent exactly these held keys, and returns its lowest fencing token.
 async fn await_held_keys(member: &mut Member, epoch: u64, held: &[(&str, u64)]) -> u64 {
     let held = held.iter().map(|(key, epoch)| HeldKey { key_hash: key_hash(key.as_bytes()), epoch: *epoch });
-    let mut held: Vec<HeldKey> = held.collect();
-    held.sort_by_key(|held| held.key_hash);
+    let expected = KeyWatermark::new(epoch, held.collect());
     let deadline = Instant::now() + Duration::from_secs(30);
     let mut watermark = Some(0);
+    let mut hash = String::new();
     loop {
-        let request = HeartbeatRequest { watermark, wait_ms: Some(30_000), ..member.request() };
+        let key_watermark_hash = Some(hash);
+        let request =
+            HeartbeatRequest { watermark, key_watermark_hash, wait_ms: Some(30_000), ..member.request() };
         let response = member.send(&request).await;
-        if response.key_watermark.as_ref().is_some_and(|sent| sent.epoch == epoch && sent.held_keys == held) {
+        if response.key_watermark.as_ref() == Some(&expected) {
             let tokens = response.assignment.assigned_shards.iter().filter_map(|shard| shard.fencing_token);
             return tokens.min().unwrap().0;
         }
-        assert!(Instant::now() < deadline, "expected {held:?} below {epoch}: {response:?}");
+        assert!(Instant::now() < deadline, "expected {expected:?}: {response:?}");
         watermark = response.watermark;
+        hash = response.key_watermark_hash.unwrap_or_default();
     }
 }
 

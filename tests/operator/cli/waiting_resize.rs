@@ -64,7 +64,7 @@ async fn says_which_groups_will_wait_and_why() {
         busy.contains("only their keys wait") && idle.ends_with("the whole group waits"),
         "{busy}\n{idle}"
     );
-    publish(&redis, 3, 1_000);
+    publish(&redis, 3, 10_000);
     assert!(waits(8).await[0].contains("the whole group waits while these have more than"));
     assert_eq!(waits(4).await, [""; 0], "the count does not change");
 

@@ -64,6 +64,7 @@ pub(crate) fn respond(
         assignment_lease_ms: LEASE_MS,
         metadata_token: format!("token-{version}"),
         max_wait_ms: 0,
+        key_watermark_hash: None,
         key_watermark: None,
         watermark: None,
         wait_replicas: 0,
@@ -523,19 +524,23 @@ fn remaining_lease_caps_long_backoff() {
 }
 
 #[test]
-fn key_watermark_lasts_until_the_next_response_and_holds_only_its_keys() {
+fn key_watermark_lasts_while_responses_name_it_and_holds_only_its_keys() {
     let mut consumer = consumer();
-    let mut heartbeat = |second, key_watermark| {
+    let mut heartbeat = |second, hash: Option<&str>, key_watermark| {
         let request = sent(&consumer.handle(at(second), Event::Tick)).unwrap();
         let Event::Response(mut response) = respond(&request, Status::Ok, 1, 1, &[0]) else { unreachable!() };
         response.watermark = Some(10);
+        response.key_watermark_hash = hash.map(str::to_owned);
         response.key_watermark = key_watermark;
         let _ = consumer.handle(at(second), Event::Response(response));
-        consumer.watermarks().clone()
+        (request.key_watermark_hash.unwrap(), consumer.watermarks().clone())
     };
     let held = |key: &str, epoch| HeldKey { key_hash: key_hash(key.as_bytes()), epoch };
     let held_keys = vec![held("held", 30), held("stale", 5), held("held", 20)];
-    let watermarks = heartbeat(0.0, Some(KeyWatermark { epoch: 40, held_keys }));
+    let by_key = KeyWatermark::new(40, held_keys);
+    let hash = by_key.hash();
+    let (reported, watermarks) = heartbeat(0.0, Some(hash), Some(by_key.clone()));
+    assert_eq!(reported, "");
     for (key, epoch, expected) in [
         (Some("free"), 40, Admission::Start),
         (Some("free"), 41, Admission::ShardWaits),
@@ -548,5 +553,8 @@ fn key_watermark_lasts_until_the_next_response_and_holds_only_its_keys() {
     ] {
         assert_eq!(watermarks.admit(key.map(str::as_bytes), epoch), expected, "{key:?} at {epoch}");
     }
-    assert_eq!(heartbeat(3.0, None).admit(Some(b"free"), 11), Admission::ShardWaits);
+    assert_eq!(heartbeat(3.0, Some(hash), None), (hash.to_owned(), watermarks));
+    assert_eq!(heartbeat(6.0, Some("another"), None).1.by_key(), None);
+    heartbeat(9.0, Some(hash), Some(by_key.clone()));
+    assert_eq!(heartbeat(12.0, None, None).1.admit(Some(b"free"), 11), Admission::ShardWaits);
 }

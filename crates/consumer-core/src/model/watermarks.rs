@@ -1,7 +1,6 @@
 //! Decides which messages may start after a resize (protocol: "Held keys").
 
-use std::sync::Arc;
-
+use rsc_protocol::HeartbeatResponse;
 use rsc_protocol::hash::key_hash;
 use rsc_protocol::ordering::KeyWatermark;
 
@@ -16,22 +15,36 @@ pub enum Admission {
     ShardWaits,
 }
 
-/// The `watermark` and `keyWatermark` of one heartbeat response. The default has no limit.
+/// The `watermark` and `keyWatermark` that one heartbeat response stands for. The default has no limit.
+///
+/// Cloning and comparing take constant time, however many keys are held.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Watermarks {
     plain: Option<u64>,
-    /// The held keys are sorted by hash, and then by epoch.
-    by_key: Option<Arc<KeyWatermark>>,
+    by_key: Option<KeyWatermark>,
 }
 
 impl Watermarks {
     /// Combines the two values of a response.
     #[must_use]
-    pub fn new(watermark: Option<u64>, mut key_watermark: Option<KeyWatermark>) -> Self {
-        if let Some(key_watermark) = &mut key_watermark {
-            key_watermark.held_keys.sort_unstable_by_key(|held| (held.key_hash, held.epoch));
-        }
-        Watermarks { plain: watermark, by_key: key_watermark.map(Arc::new) }
+    pub fn new(watermark: Option<u64>, key_watermark: Option<KeyWatermark>) -> Self {
+        Watermarks { plain: watermark, by_key: key_watermark }
+    }
+
+    /// Replaces both values with those of a response that renews the lease.
+    ///
+    /// The held keys stay only if the response names their hash. Without any, all keys follow the watermark,
+    /// which is always safe.
+    pub fn adopt(&mut self, response: &HeartbeatResponse) {
+        let is_named = |known: &KeyWatermark| response.key_watermark_hash.as_deref() == Some(known.hash());
+        let unchanged = self.by_key.take().filter(|known| is_named(known) || mutant!(AbsentHeldKeysKept));
+        *self = Watermarks::new(response.watermark, response.key_watermark.clone().or(unchanged));
+    }
+
+    /// Returns the higher watermark for all but the held keys, if there is one.
+    #[must_use]
+    pub fn by_key(&self) -> Option<&KeyWatermark> {
+        self.by_key.as_ref()
     }
 
     /// Returns the highest epoch that every message may start with, or `None` if there is no limit.
@@ -59,13 +72,12 @@ impl Watermarks {
         let (Some(key_hash), Some(by_key)) = (key_hash, &self.by_key) else {
             return Admission::ShardWaits;
         };
-        if epoch > by_key.epoch {
-            return Admission::ShardWaits;
-        }
-        let index = by_key.held_keys.partition_point(|held| held.key_hash < key_hash);
-        match by_key.held_keys.get(index) {
-            Some(held) if held.key_hash == key_hash && epoch > held.epoch => Admission::KeyHeld,
-            _ => Admission::Start,
+        if epoch > by_key.epoch() {
+            Admission::ShardWaits
+        } else if epoch > by_key.epoch_of(key_hash) {
+            Admission::KeyHeld
+        } else {
+            Admission::Start
         }
     }
 

@@ -94,7 +94,7 @@ pub(super) async fn list(
 fn is_held(group: &Group, row: &PendingKey) -> bool {
     let hash = row.key.as_ref().map(|FieldText(key)| key_hash(key));
     // The hash of a key that was cut does not match, but its owner still reports the newer message.
-    row.state == KeyState::Held || group.ordering.held_keys().iter().any(|held| Some(held.key_hash) == hash)
+    row.state == KeyState::Held || hash.is_some_and(|hash| group.ordering.is_held(hash))
 }
 
 fn keep_most_important(rows: &mut Vec<PendingKey>) {

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use rsc_protocol::ordering::KeyWatermark;
 use rsc_protocol::{
     HeartbeatEpoch, HeartbeatRequest, HeartbeatResponse, ShardRef, ShardSet, Status, StoreRevision, Timestamp,
 };
@@ -49,7 +50,7 @@ impl ParkedHeartbeat {
         let owned: ShardSet = request.owned_shards.iter().map(|shard| shard.shard_index).collect();
         let assigned: ShardSet =
             response.assignment.assigned_shards.iter().map(|shard| shard.shard_index).collect();
-        if owned != assigned || has_outdated_watermark(request, group) {
+        if owned != assigned || has_outdated_watermark(request, group, &assigned) {
             return None;
         }
         let to_set = |shards: &[ShardRef]| shards.iter().map(|shard| shard.shard_index).collect();
@@ -71,10 +72,11 @@ impl ParkedHeartbeat {
 
 /// Returns whether the member waits for the watermark and has not received the current one, or the
 /// current held keys.
-fn has_outdated_watermark(request: &HeartbeatRequest, group: &Group) -> bool {
-    let Some(known) = request.watermark else { return false };
-    let ordering = &group.ordering;
-    known != ordering.watermark || Some(request.metadata_version) < ordering.key_watermark_version
+fn has_outdated_watermark(request: &HeartbeatRequest, group: &Group, assigned: &ShardSet) -> bool {
+    let by_key = response::key_watermark_for(group, request, !assigned.is_empty());
+    let current_hash = by_key.map_or("", KeyWatermark::hash);
+    request.watermark.is_some_and(|known| known != group.ordering.watermark)
+        || request.key_watermark_hash.as_ref().is_some_and(|known| known != current_hash)
 }
 
 /// The parked heartbeats of one group, at most one per member.
@@ -199,7 +201,7 @@ fn try_complete(
     }
     if !parked.is_due
         && reconcile::view(txn, id) == parked.view
-        && !has_outdated_watermark(request, &txn.group)
+        && !has_outdated_watermark(request, &txn.group, &parked.view.assigned)
     {
         return None;
     }

@@ -1,7 +1,7 @@
 //! Changes a group's layout and watermark (protocol: "Key order").
 
+use rsc_protocol::ShardSet;
 use rsc_protocol::ordering::ShardLayout;
-use rsc_protocol::{MetadataVersion, ShardSet};
 
 use super::error::{CommandError, ControlError};
 use super::event::Transition;
@@ -10,7 +10,6 @@ use crate::model::ordering::{KeyOrder, WatermarkRaise};
 
 /// Publishes `layout`.
 pub(crate) fn set_layout(txn: &mut GroupTxn<'_>, layout: ShardLayout) {
-    let version = txn.next_version();
     let ordering = &mut txn.group.ordering;
     ordering.replace_layout(layout);
     ordering.fenced = false;
@@ -18,7 +17,7 @@ pub(crate) fn set_layout(txn: &mut GroupTxn<'_>, layout: ShardLayout) {
     // The epoch falls if the group adopts the older migration of a group that lost writes.
     ordering.first_epoch = ordering.first_epoch.min(layout.epoch);
     if ordering.passed_epoch() > layout.epoch {
-        discard_key_watermark(ordering, version);
+        discard_key_watermark(ordering);
     }
     if ordering.watermark > layout.epoch {
         ordering.watermark = layout.epoch;
@@ -60,20 +59,17 @@ pub(crate) fn finish_seek(txn: &mut GroupTxn<'_>, shards: &ShardSet) {
     if mutant!(SeekKeepsWatermark) {
         return;
     }
-    let version = txn.next_version();
     let ordering = &mut txn.group.ordering;
     ordering.watermark = ordering.first_epoch;
-    discard_key_watermark(ordering, version);
+    discard_key_watermark(ordering);
     ordering.seeks = ordering.seeks.wrapping_add(1);
     txn.renew_fencing_tokens();
 }
 
-/// Makes all keys follow the watermark again, from metadata version `version`.
-fn discard_key_watermark(ordering: &mut KeyOrder, version: MetadataVersion) {
+/// Makes all keys follow the watermark again.
+fn discard_key_watermark(ordering: &mut KeyOrder) {
     ordering.wait_cause = None;
-    if ordering.key_watermark.take().is_some() {
-        ordering.key_watermark_version = Some(version);
-    }
+    ordering.key_watermark = None;
 }
 
 /// Applies `raise`. It has no effect if the layout has changed or a seek has ended since.
@@ -107,7 +103,6 @@ pub(crate) fn raise_watermark(txn: &mut GroupTxn<'_>, raise: &WatermarkRaise) ->
         txn.change_read_set();
     }
     if after.key_watermark != before.key_watermark {
-        after.key_watermark_version = Some(txn.group.metadata_version);
         txn.renew_fencing_tokens();
     }
     if after.watermark > before.watermark {

@@ -1,5 +1,6 @@
 //! Builds heartbeat responses (protocol: "Heartbeats").
 
+use rsc_protocol::ordering::KeyWatermark;
 use rsc_protocol::{
     Assignment, Epoch, HeartbeatEpoch, HeartbeatRequest, HeartbeatResponse, MetadataVersion, ShardRef,
     ShardSet, Status,
@@ -8,6 +9,7 @@ use rsc_protocol::{
 use super::txn::GroupTxn;
 use super::{correction, reconcile};
 use crate::config::{Settings, advertised_lease_ms};
+use crate::model::group::Group;
 
 /// Builds the response to an accepted heartbeat, issuing grants and the assignment epoch.
 pub(crate) fn with_assignment(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) -> HeartbeatResponse {
@@ -26,8 +28,8 @@ pub(crate) fn with_assignment(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest
     let mut response = base_response(txn, request, status);
     response.reason = reason(status).to_owned();
     response.watermark = Some(txn.group.ordering.watermark);
-    if request.watermark.is_some() {
-        response.key_watermark.clone_from(&txn.group.ordering.key_watermark);
+    if let Some(by_key) = key_watermark_for(&txn.group, request, !assignment.assigned.is_empty()) {
+        set_key_watermark(txn, request, by_key, &mut response);
     }
     let Some(member) = txn.member(id) else {
         return response;
@@ -54,6 +56,38 @@ pub(crate) fn with_assignment(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest
         metadata_version: response.metadata_version,
     };
     response
+}
+
+/// Returns the group's key watermark if the member uses it, which it cannot do without shards.
+pub(crate) fn key_watermark_for<'g>(
+    group: &'g Group,
+    request: &HeartbeatRequest,
+    has_shards: bool,
+) -> Option<&'g KeyWatermark> {
+    let is_used = has_shards && request.key_watermark_hash.is_some();
+    group.ordering.key_watermark.as_ref().filter(|_| is_used)
+}
+
+/// Names the key watermark by its hash, and includes it unless the member has it.
+///
+/// Only the content tells whether it has, because versions repeat after lost writes.
+fn set_key_watermark(
+    txn: &GroupTxn<'_>,
+    request: &HeartbeatRequest,
+    by_key: &KeyWatermark,
+    response: &mut HeartbeatResponse,
+) {
+    if mutant!(HeldKeysKnownByVersion)
+        && request.metadata_version >= txn.group.metadata_version
+        && request.key_watermark_hash.as_deref() != Some("")
+    {
+        response.key_watermark_hash.clone_from(&request.key_watermark_hash);
+        return;
+    }
+    response.key_watermark_hash = Some(by_key.hash().to_owned());
+    if request.key_watermark_hash != response.key_watermark_hash {
+        response.key_watermark = Some(by_key.clone());
+    }
 }
 
 fn reason(status: Status) -> &'static str {
@@ -117,6 +151,7 @@ pub fn response_without_group(
         metadata_token: String::new(),
         max_wait_ms: 0,
         watermark: None,
+        key_watermark_hash: None,
         key_watermark: None,
         wait_replicas: 0,
         deployment: None,

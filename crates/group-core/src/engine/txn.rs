@@ -92,11 +92,6 @@ impl<'c> GroupTxn<'c> {
         }
     }
 
-    /// Returns the metadata version that this transaction commits if it changes anything observable.
-    pub(crate) fn next_version(&self) -> MetadataVersion {
-        if self.version_bumped { self.group.metadata_version } else { self.group.metadata_version + 1 }
-    }
-
     /// Marks a change of the read set, which has the same effects as a membership change.
     pub(crate) fn change_read_set(&mut self) {
         self.change_membership();

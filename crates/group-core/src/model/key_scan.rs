@@ -17,7 +17,7 @@ use super::ordering::{KeyOrder, ShardFence, WatermarkRaise};
 /// The limits of one group's scan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ScanLimits {
-    /// The most keys that can be held. Every heartbeat response lists them.
+    /// The most keys that can be held. Each takes about 5 bytes in the metadata and in a heartbeat response.
     pub keys: usize,
     /// The most message IDs to remember, at 16 bytes each.
     pub messages: usize,
@@ -27,7 +27,7 @@ pub struct ScanLimits {
 
 impl Default for ScanLimits {
     fn default() -> Self {
-        ScanLimits { keys: 256, messages: 1_000_000, page: 500 }
+        ScanLimits { keys: 10_000, messages: 1_000_000, page: 500 }
     }
 }
 
@@ -87,6 +87,7 @@ pub struct KeyScan {
     /// The epoch of the group's layout. Its messages hold no key.
     target_epoch: u64,
     shards: BTreeMap<u32, ShardScan>,
+    usage: Usage,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -162,6 +163,13 @@ impl KeyScan {
                 self.shards.entry(*index).or_default().begin_round(fence, finished_before);
             }
         }
+        self.count_usage();
+    }
+
+    /// Returns the number of keys that the next round has to check.
+    #[must_use]
+    pub fn key_count(&self) -> usize {
+        self.usage.by_key.len()
     }
 
     /// Returns the next request of each shard that has one. The round ends when there is none.
@@ -189,9 +197,10 @@ impl KeyScan {
         if reply.last_delivered < shard.last_delivered {
             // Redis lost writes or someone moved the cursor, so acknowledged messages are back.
             *shard = ShardScan { fence: shard.fence.clone(), ..ShardScan::default() };
+            self.count_usage();
         } else if let ScanRequest::Acknowledged(ids) = request {
             shard.last_delivered = reply.last_delivered;
-            shard.forget_acknowledged(ids, &reply.acknowledged);
+            shard.forget_acknowledged(ids, &reply.acknowledged, &mut self.usage);
         } else {
             shard.last_delivered = reply.last_delivered;
             self.apply_page(shard_index, reply);
@@ -216,14 +225,15 @@ impl KeyScan {
 
     /// Returns why the walks cannot continue until a remembered message has been acknowledged.
     fn wait_cause(&self) -> Option<WaitCause> {
-        self.usage().exceeded(self.limits)
+        self.usage.exceeded(self.limits)
     }
 
-    fn usage(&self) -> Usage {
-        Usage {
-            keys: self.queues().map(|(key, _)| key.key_hash).collect(),
-            messages: self.queues().map(|(_, queue)| queue.ids.len()).sum(),
+    fn count_usage(&mut self) {
+        let mut usage = Usage::default();
+        for (key, queue) in self.queues() {
+            usage.add(key.key_hash, queue.ids.len());
         }
+        self.usage = usage;
     }
 
     /// Returns the epoch below which the key of every unacknowledged message is known.
@@ -241,7 +251,7 @@ impl KeyScan {
             *held = if mutant!(NewestEpochHeld) { key.epoch.max(*held) } else { key.epoch.min(*held) };
         }
         let held_keys = epochs.into_iter().map(|(key_hash, epoch)| HeldKey { key_hash, epoch });
-        KeyWatermark { epoch, held_keys: held_keys.collect() }
+        KeyWatermark::new(epoch, held_keys.collect())
     }
 
     fn queues(&self) -> impl Iterator<Item = (&QueueKey, &Queue)> {
@@ -252,7 +262,7 @@ impl KeyScan {
     ///
     /// The message that exceeds a limit is remembered too, so that the walk continues once it is gone.
     fn apply_page(&mut self, shard_index: u32, page: &ScanReply) {
-        let mut usage = self.usage();
+        let usage = &mut self.usage;
         let Some(shard) = self.shards.get_mut(&shard_index) else { return };
         for message in &page.messages {
             if usage.exceeded(self.limits).is_some() {
@@ -274,8 +284,7 @@ impl KeyScan {
             let key = QueueKey { key_hash: message.key_hash, epoch: shard.bound };
             shard.queues.entry(key).or_default().ids.push(message.id);
             shard.position = message.id;
-            usage.keys.insert(message.key_hash);
-            usage.messages += 1;
+            usage.add(message.key_hash, 1);
         }
         if usage.exceeded(self.limits).is_none() {
             shard.finish_page(page);
@@ -283,17 +292,33 @@ impl KeyScan {
     }
 }
 
-/// The keys and the number of messages in the queues of all shards.
+/// The number of messages in the queues of all shards.
+#[derive(Clone, Debug, Default)]
 struct Usage {
-    keys: BTreeSet<Option<u32>>,
+    /// By key hash. No number is 0.
+    by_key: BTreeMap<Option<u32>, usize>,
     messages: usize,
 }
 
 impl Usage {
+    fn add(&mut self, key_hash: Option<u32>, messages: usize) {
+        *self.by_key.entry(key_hash).or_default() += messages;
+        self.messages += messages;
+    }
+
+    fn remove_one(&mut self, key_hash: Option<u32>) {
+        let Some(messages) = self.by_key.get_mut(&key_hash) else { return };
+        *messages -= 1;
+        self.messages -= 1;
+        if *messages == 0 {
+            self.by_key.remove(&key_hash);
+        }
+    }
+
     fn exceeded(&self, limits: ScanLimits) -> Option<WaitCause> {
-        if self.keys.contains(&None) {
+        if self.by_key.contains_key(&None) {
             Some(WaitCause::MessageWithoutKey)
-        } else if self.keys.len() > limits.keys {
+        } else if self.by_key.len() > limits.keys {
             Some(WaitCause::TooManyKeys)
         } else {
             (self.messages > limits.messages).then_some(WaitCause::TooManyMessages)
@@ -339,10 +364,16 @@ impl ShardScan {
         ids.take(limit).copied().collect()
     }
 
-    fn forget_acknowledged(&mut self, checked: &[EntryId], acknowledged: &BTreeSet<EntryId>) {
+    fn forget_acknowledged(
+        &mut self,
+        checked: &[EntryId],
+        acknowledged: &BTreeSet<EntryId>,
+        usage: &mut Usage,
+    ) {
         let checked: BTreeSet<&EntryId> = checked.iter().collect();
-        self.queues.retain(|_, queue| {
+        self.queues.retain(|key, queue| {
             while queue.ids.pop_if(|id| acknowledged.contains(id)).is_some() {
+                usage.remove_one(key.key_hash);
                 queue.check = Check::All;
             }
             if queue.ids.last().is_some_and(|id| checked.contains(id)) {

@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use rsc_protocol::ShardSet;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::ordering::{HeldKey, KeyWatermark, MAX_SHARD_COUNT, ShardLayout, WaitCause};
-use rsc_protocol::{MetadataVersion, ShardSet};
 use serde::{Deserialize, Serialize};
 
 use super::group::Group;
@@ -28,9 +28,6 @@ pub struct KeyOrder {
     /// A higher watermark for all but the held keys (protocol: "Held keys").
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key_watermark: Option<KeyWatermark>,
-    /// The metadata version at which `key_watermark` last changed.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub key_watermark_version: Option<MetadataVersion>,
     /// Why the scan for held keys last stopped short of the layout's epoch. Diagnostic only.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wait_cause: Option<WaitCause>,
@@ -54,7 +51,6 @@ impl KeyOrder {
             fenced: true,
             watermark: layout.epoch,
             key_watermark: None,
-            key_watermark_version: None,
             wait_cause: None,
             first_epoch: layout.epoch,
             seeks: 0,
@@ -82,7 +78,7 @@ impl KeyOrder {
     /// Returns the highest epoch that keys may be processed with, unless they are held.
     #[must_use]
     pub fn passed_epoch(&self) -> u64 {
-        self.key_watermark.as_ref().map_or(self.watermark, |by_key| by_key.epoch)
+        self.key_watermark.as_ref().map_or(self.watermark, KeyWatermark::epoch)
     }
 
     /// Returns whether the scan has found unacknowledged messages of an older layout.
@@ -120,7 +116,13 @@ impl KeyOrder {
     /// Returns the keys that are held below [`Self::passed_epoch`].
     #[must_use]
     pub fn held_keys(&self) -> &[HeldKey] {
-        self.key_watermark.as_ref().map_or(&[], |by_key| &by_key.held_keys)
+        self.key_watermark.as_ref().map_or(&[], KeyWatermark::held_keys)
+    }
+
+    /// Returns whether the key with this hash is one of [`Self::held_keys`].
+    #[must_use]
+    pub fn is_held(&self, key_hash: u32) -> bool {
+        self.key_watermark.as_ref().is_some_and(|by_key| by_key.find(key_hash).is_some())
     }
 
     /// Returns why the whole group waits, or `None` if at most its held keys do.
@@ -132,7 +134,7 @@ impl KeyOrder {
     /// Returns the highest epoch that a message with this key may have when it starts.
     fn limit_of(&self, key_hash: Option<u32>) -> u64 {
         match (&self.key_watermark, key_hash) {
-            (Some(by_key), Some(key_hash)) => key_limit(by_key, key_hash),
+            (Some(by_key), Some(key_hash)) => by_key.epoch_of(key_hash),
             _ => self.watermark,
         }
     }
@@ -223,24 +225,19 @@ impl KeyOrder {
     }
 }
 
-/// Returns the highest epoch that `by_key` allows for a key.
-fn key_limit(by_key: &KeyWatermark, key_hash: u32) -> u64 {
-    let held = by_key.held_keys.iter().find(|held| held.key_hash == key_hash);
-    held.map_or(by_key.epoch, |held| held.epoch)
-}
-
 /// Gives each key the highest epoch that `watermark` or any of `values` allows.
 ///
 /// Each value stays true once it was measured, so the result is true too. Returns `None` if it adds
 /// nothing to `watermark`.
 fn combine(watermark: u64, values: &[&KeyWatermark]) -> Option<KeyWatermark> {
-    let newest = values.iter().max_by_key(|value| value.epoch).filter(|newest| newest.epoch > watermark)?;
-    let held_keys = newest.held_keys.iter().map(|held| {
-        let limits = values.iter().map(|value| key_limit(value, held.key_hash));
+    let newest =
+        values.iter().max_by_key(|value| value.epoch()).filter(|newest| newest.epoch() > watermark)?;
+    let held_keys = newest.held_keys().iter().map(|held| {
+        let limits = values.iter().map(|value| value.epoch_of(held.key_hash));
         HeldKey { key_hash: held.key_hash, epoch: limits.fold(watermark, u64::max) }
     });
-    let held_keys = held_keys.filter(|held| held.epoch < newest.epoch).collect();
-    Some(KeyWatermark { epoch: newest.epoch, held_keys })
+    let held_keys = held_keys.filter(|held| held.epoch < newest.epoch()).collect();
+    Some(KeyWatermark::new(newest.epoch(), held_keys))
 }
 
 /// The layouts that a migration publishes.

@@ -21,6 +21,7 @@ pub(crate) const RESIZE_MUTANTS: &[CoreMutant] = &[
     CoreMutant::FenceReadAfterWalk,
     CoreMutant::ScanLimitIgnored,
     CoreMutant::NewestEpochHeld,
+    CoreMutant::HeldKeysKnownByVersion,
 ];
 
 /// A disabled check in the simulated Lua scripts.

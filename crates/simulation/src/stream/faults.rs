@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::consumer::Consumer;
-use super::world::{Event, GROUPS, MAX_SHARDS, MEMBERS, StreamWorld};
+use super::world::{Event, GROUPS, MAX_SHARDS, StreamWorld};
 
 #[derive(Clone, Copy, Debug)]
 enum Disruption {
@@ -272,8 +272,9 @@ impl StreamWorld {
 
     /// Starts a member that has no running consumer. Returns `false` if there is none.
     pub(crate) fn start_missing_member(&mut self, group: usize) -> bool {
-        let missing: Vec<usize> =
-            (0..MEMBERS.len()).filter(|member| self.instances_of(group, *member).is_empty()).collect();
+        let missing: Vec<usize> = (0..self.max_members(group))
+            .filter(|member| self.instances_of(group, *member).is_empty())
+            .collect();
         if missing.is_empty() || !self.groups[group].exists {
             return false;
         }
@@ -361,7 +362,7 @@ impl StreamWorld {
         self.poison_message.take_if(|_| self.params.max_deliveries.is_none());
         for group in 0..GROUPS.len() {
             self.restore(group);
-            for member in 0..MEMBERS.len() {
+            for member in 0..self.max_members(group) {
                 let mut duplicates = self.instances_of(group, member);
                 duplicates.pop();
                 duplicates.into_iter().for_each(|index| self.crash_process(index));

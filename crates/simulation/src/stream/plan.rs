@@ -47,6 +47,8 @@ pub enum StreamModelMutant {
     RejectedSentLast,
     /// A consumer adopts the epoch of a key watermark one response before its held keys.
     EpochAdoptedFirst,
+    /// The scan holds fewer keys than fail in a large run.
+    FewKeysHeld,
 }
 
 impl StreamModelMutant {
@@ -68,6 +70,7 @@ impl StreamModelMutant {
         StreamModelMutant::PreviousFenceNotRaised,
         StreamModelMutant::RejectedSentLast,
         StreamModelMutant::EpochAdoptedFirst,
+        StreamModelMutant::FewKeysHeld,
     ];
 }
 
@@ -76,6 +79,7 @@ impl StreamModelMutant {
 const CONSUMER_MUTANTS: &[ConsumerMutant] = &[
     ConsumerMutant::WatermarkIgnored,
     ConsumerMutant::WaitingMessagesBuffered,
+    ConsumerMutant::AbsentHeldKeysKept,
     ConsumerMutant::RecordsIgnored,
     ConsumerMutant::RecordLeaseFromReply,
     ConsumerMutant::KeyFreedBeforeClaim,
@@ -175,6 +179,13 @@ impl StreamPlan {
     #[must_use]
     pub fn has_long_jobs(&self) -> bool {
         self.seed / 1_000 % 2 == 1
+    }
+
+    /// Returns whether the first group has 100 members and 300 more keys fail, as in seeds 990 to 999 of
+    /// every thousand without long jobs.
+    #[must_use]
+    pub fn is_large(&self) -> bool {
+        self.seed % 2_000 / 10 == 99
     }
 
     pub(crate) fn rng(&self) -> Rng {
@@ -293,11 +304,24 @@ impl Parameters {
             params.scan_limits.keys = if rng.chance(0.3) { 2 } else { params.scan_limits.keys };
             params.scan_limits.page = 2 + rng.below(8);
         }
+        if plan.is_large() {
+            params.choose_many_blocked_keys(plan);
+        }
         // The blocked key has to keep failing, while the other keys of its shard go on.
         if plan.has_long_jobs() && params.blocked_from.is_none() {
             params.choose_failure_handling(rng, plan.faults);
         }
         params
+    }
+
+    fn choose_many_blocked_keys(&mut self, plan: &StreamPlan) {
+        self.has_only_plain_producers = false;
+        self.blocked_from = Some(0);
+        self.drops_dangling = true;
+        self.scan_limits = ScanLimits { page: 50, ..ScanLimits::default() };
+        if plan.has_mutant(StreamModelMutant::FewKeysHeld) {
+            self.scan_limits.keys = 256;
+        }
     }
 
     fn choose_failure_handling(&mut self, rng: &mut Rng, faults: FaultMix) {

@@ -1,5 +1,6 @@
 //! Simulated producers, which drive the production state machine.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use rsc_client::state::{Batch, ProducerAction, ProducerEvent, ProducerSettings, ProducerState, Submission};
@@ -13,6 +14,8 @@ use super::world::{Caller, Event, Op, RedisReply, RoutingReply, StreamWorld};
 const KEYS: usize = 24;
 /// The key of the message that keeps failing.
 pub(crate) const BLOCKED_KEY: usize = 0;
+/// More keys that fail for as long as that message does. Only large runs publish them.
+pub(crate) const MORE_BLOCKED_KEYS: Range<usize> = KEYS..KEYS + 300;
 /// The first producers, which publish throughout a run.
 pub(crate) const MAIN_PRODUCERS: usize = 2;
 const MAX_PRODUCERS: usize = 10;
@@ -72,6 +75,17 @@ impl StreamWorld {
             let at = self.rng.between(1, self.params.timing.heartbeat);
             self.schedule(at, Event::Publish { producer });
         }
+        if self.plan.is_large() {
+            for key in std::iter::once(BLOCKED_KEY).chain(MORE_BLOCKED_KEYS) {
+                self.schedule(1, Event::PublishOne { producer: 0, key });
+            }
+        }
+    }
+
+    /// Returns whether a message has one of [`MORE_BLOCKED_KEYS`], and these have not recovered yet.
+    pub(crate) fn fails_with_blocked_key(&self, id: u64) -> bool {
+        let key = self.order.key_of(id);
+        self.failing_message.is_some() && key.is_some_and(|key| MORE_BLOCKED_KEYS.contains(&key))
     }
 
     fn main_producer_kind(&self) -> ProducerKind {

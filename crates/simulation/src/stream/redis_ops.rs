@@ -138,9 +138,9 @@ impl StreamWorld {
         if first != layout {
             self.report_violation(format!("one-layout-per-epoch: {first:?} and {layout:?}"));
         }
-        if ordering.key_watermark_version == Some(after.metadata_version)
-            && before.metadata_version != after.metadata_version
-        {
+        let version = (group, after.metadata_version, after.metadata_token.clone());
+        self.orderings.entry(version).or_insert_with(|| ordering.clone());
+        if ordering.key_watermark != before.ordering.key_watermark {
             self.counts.held_key_changes += 1;
             self.log(|world| format!("{} has {:?}", world.name(group), ordering.key_watermark));
         }

@@ -280,11 +280,12 @@ fn unfinished_repeat(world: &StreamWorld, count: u32) -> Option<String> {
     })
 }
 
-/// Returns a message that has not finished although the failing message does not have its key.
+/// Returns a message that has not finished although no failing message has its key.
 fn unfinished_other_key(world: &StreamWorld) -> Option<String> {
     let stored = world.stored();
     let count = stored.first().map_or(0, |stored| stored.group.shard_count);
-    unread_message(world, "other-keys-finish", count, |id| world.order.key_of(id) != Some(BLOCKED_KEY))
+    let is_healthy = |id| world.order.key_of(id) != Some(BLOCKED_KEY) && !world.fails_with_blocked_key(id);
+    unread_message(world, "other-keys-finish", count, is_healthy)
 }
 
 /// Describes the first message that `is_due`, and that a group has not acknowledged.

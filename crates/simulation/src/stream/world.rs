@@ -10,7 +10,7 @@ use rsc_group_core::{KeyOrder, Migration, ScanReply, ScanRequest, ShardFence};
 use rsc_protocol::ordering::ShardLayout;
 use rsc_protocol::retained::{ExpiredRecord, RetainedKeys};
 use rsc_protocol::routing::ProducerRouting;
-use rsc_protocol::{GroupKey, HeartbeatRequest};
+use rsc_protocol::{GroupKey, HeartbeatRequest, MetadataVersion};
 
 use super::consumer::{Arrival, Consumer, ConsumerEvent, Process};
 use super::coordinators::Coordinator;
@@ -27,12 +27,18 @@ use crate::common::rng::Rng;
 
 /// The stream's groups. The last one is created during the run.
 pub(crate) const GROUPS: [&str; 3] = ["billing", "audit", "search"];
-/// The members' ids of each group.
-pub(crate) const MEMBERS: [&str; 3] = ["a", "b", "c"];
+/// The IDs of each group's first members.
+const MEMBERS: [&str; 3] = ["a", "b", "c"];
+/// The number of members in the first group of a large run.
+const MANY_MEMBERS: usize = 100;
 /// The highest shard count that an operator requests.
 pub(crate) const MAX_SHARDS: u32 = 7;
 /// More events than this within one millisecond mean that something loops without waiting.
 const MAX_SIMULTANEOUS_EVENTS: usize = 20_000;
+
+pub(crate) fn member_id(index: usize) -> String {
+    MEMBERS.get(index).map_or_else(|| format!("m{index}"), |id| (*id).to_owned())
+}
 
 /// One group's state in Redis.
 #[derive(Debug)]
@@ -197,6 +203,8 @@ pub(crate) struct StreamWorld {
     pub(crate) order: OrderCheck,
     /// Every layout that was ever committed, by epoch.
     pub(crate) layouts: BTreeMap<u64, ShardLayout>,
+    /// Every state of key order that was ever committed, by group, metadata version and token.
+    pub(crate) orderings: BTreeMap<(usize, MetadataVersion, String), KeyOrder>,
     /// The stream mutex: token and expiry.
     pub(crate) lock: Option<(String, i64)>,
     pub(crate) coordinators: Vec<Coordinator>,
@@ -245,6 +253,7 @@ impl StreamWorld {
             ledger: Ledger::default(),
             order: OrderCheck::default(),
             layouts: BTreeMap::new(),
+            orderings: BTreeMap::new(),
             lock: None,
             coordinators: Vec::new(),
             processes: Vec::new(),
@@ -322,13 +331,20 @@ impl StreamWorld {
         self.order.restart(group);
     }
 
+    /// Returns the number of member IDs that a group's consumers use.
+    pub(crate) fn max_members(&self, group: usize) -> usize {
+        if self.plan.is_large() && group == 0 { MANY_MEMBERS } else { MEMBERS.len() }
+    }
+
     fn populate(&mut self) {
         for index in 0..2 + self.rng.below(2) {
             self.coordinators.push(Coordinator::default());
             self.start_coordinator(index);
         }
         for group in 0..self.params.groups {
-            for member in 0..self.rng.below(MEMBERS.len() + 1) {
+            let limit = self.max_members(group);
+            let members = if limit == MANY_MEMBERS { limit } else { self.rng.below(limit + 1) };
+            for member in 0..members {
                 let at = self.rng.between(0, self.params.timing.heartbeat);
                 self.schedule(at, Event::StartMember { group, member });
             }

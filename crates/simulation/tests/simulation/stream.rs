@@ -49,6 +49,18 @@ fn no_violation_with_all_faults() {
 }
 
 #[test]
+fn no_violation_with_many_members_and_failing_keys() {
+    let mut sum = Counters::default();
+    for (seed, faults) in [(990, FaultMix::Network), (991, FaultMix::Rollback), (992, FaultMix::All)] {
+        let plan = StreamPlan { seed, faults, mutant: None };
+        let outcome = run_stream(plan, false);
+        assert_eq!(outcome.violation, None, "{}", replay_hint(plan));
+        sum.add(&outcome.counts);
+    }
+    assert!(sum.held_key_changes > 0 && sum.losses > 0, "{sum:?}");
+}
+
+#[test]
 fn runs_exercise_resizing_without_violation() {
     let mut sum = Counters::default();
     for seed in 0..COVERAGE_SEEDS {

@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use rsc_consumer_core::{ASSUMED_LEASE, Watermarks};
 use rsc_protocol::backoff::{Backoff, Jitter};
+use rsc_protocol::ordering::KeyWatermark;
 use rsc_protocol::{
     AssignedShard, CapacityReport, HeartbeatEpoch, HeartbeatRequest, HeartbeatResponse, MetadataVersion,
     PROTOCOL_VERSION, Status,
@@ -382,7 +383,7 @@ impl ConsumerState {
         }
         self.version = response.metadata_version;
         self.token.clone_from(&response.metadata_token);
-        self.watermarks = Watermarks::new(response.watermark, response.key_watermark.clone());
+        self.watermarks.adopt(response);
         self.assigned.clone_from(&response.assignment.assigned_shards);
         if response.member_epoch > HeartbeatEpoch::JOIN {
             self.epoch = response.member_epoch;
@@ -548,6 +549,7 @@ impl ConsumerState {
             wait_ms: long_poll.then(|| u64::try_from(wait.as_millis()).unwrap_or_default()),
             has_will: None,
             watermark: Some(self.watermark().unwrap_or(0)),
+            key_watermark_hash: Some(self.watermarks.by_key().map_or("", KeyWatermark::hash).to_owned()),
             rebalance_timeout_ms: self
                 .settings
                 .rebalance_timeout

@@ -95,7 +95,7 @@ impl Shard {
 /// Returns the watermark 1, and the key watermark `epoch` that holds the key `a` at 1.
 fn holding_a(epoch: u64) -> Watermarks {
     let held_keys = vec![HeldKey { key_hash: key_hash(b"a"), epoch: 1 }];
-    Watermarks::new(Some(1), Some(KeyWatermark { epoch, held_keys }))
+    Watermarks::new(Some(1), Some(KeyWatermark::new(epoch, held_keys)))
 }
 
 fn entry_of(id: &str, fields: Vec<Field>) -> Entry {

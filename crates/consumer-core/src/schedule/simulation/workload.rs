@@ -180,7 +180,7 @@ impl EpochLimits {
         let held_key =
             |(key, epoch): (&Key, &u64)| HeldKey { key_hash: key_hash(&key.to_le_bytes()), epoch: *epoch };
         let held_keys = self.held.iter().map(held_key).collect();
-        Watermarks::new(self.plain, self.keyed.map(|epoch| KeyWatermark { epoch, held_keys }))
+        Watermarks::new(self.plain, self.keyed.map(|epoch| KeyWatermark::new(epoch, held_keys)))
     }
 }
 

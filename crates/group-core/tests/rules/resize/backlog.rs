@@ -77,7 +77,7 @@ impl Scenario {
     /// Lets all keys but one reach `epoch`.
     fn hold_one_key(&mut self, epoch: u64) {
         let held_keys = vec![HeldKey { key_hash: 1, epoch: self.ordering().watermark }];
-        let key_watermark = Some(KeyWatermark { epoch, held_keys });
+        let key_watermark = Some(KeyWatermark::new(epoch, held_keys));
         self.commit(WatermarkRaise { key_watermark, ..self.ordering().raise_to(0) });
     }
 

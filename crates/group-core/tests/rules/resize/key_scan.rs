@@ -79,8 +79,8 @@ impl Model {
         }
         let raise = self.scan.result(&self.ordering).unwrap();
         let value = raise.key_watermark.unwrap();
-        let held = value.held_keys.iter().map(|held| (held.key_hash, held.epoch)).collect();
-        (value.epoch, held, raise.wait_cause)
+        let held = value.held_keys().iter().map(|held| (held.key_hash, held.epoch)).collect();
+        (value.epoch(), held, raise.wait_cause)
     }
 }
 

@@ -58,7 +58,7 @@ fn raise(fixture: &mut Fixture, raise: &WatermarkRaise) -> u64 {
 
 fn key_watermark(epoch: u64, held: &[(u32, u64)]) -> Option<KeyWatermark> {
     let held_keys = held.iter().map(|&(key_hash, epoch)| HeldKey { key_hash, epoch });
-    Some(KeyWatermark { epoch, held_keys: held_keys.collect() })
+    Some(KeyWatermark::new(epoch, held_keys.collect()))
 }
 
 /// Commits the result of a scan, and returns the stored value.
@@ -180,20 +180,33 @@ fn no_key_watermark_falls_until_a_seek() {
 }
 
 #[test]
-fn a_member_that_has_missed_a_change_of_the_held_keys_is_not_parked() {
+fn held_keys_go_only_to_a_member_that_uses_and_lacks_them() {
     let mut fixture = waiting();
-    let mut member = Client::new("p", "p1");
-    (0..3).for_each(|_| drop(member.heartbeat(&mut fixture)));
-    let mut is_parked = |fixture: &mut Fixture| {
-        let request =
-            HeartbeatRequest { wait_ms: Some(600), watermark: Some(10), ..member.request(fixture, true) };
+    let mut members = ["p", "q", "standby"].map(|id| Client::new(id, id));
+    for member in [0, 0, 0, 1, 0, 0, 1, 1, 2, 2, 0, 1] {
+        members[member].heartbeat(&mut fixture);
+    }
+    let former = hold(&mut fixture, 20, &[(1, 10), (2, 10)]).unwrap();
+    let current = hold(&mut fixture, 20, &[(1, 10)]).unwrap();
+    // The member and its hash; whether the response has the hash and the list, and whether it is parked.
+    for (member, hash, expected) in [
+        (0, None, (false, false, true)),
+        (0, Some(""), (true, true, false)),
+        (0, Some(former.hash()), (true, true, false)),
+        (0, Some(current.hash()), (true, false, true)),
+        (2, Some(""), (false, false, true)),
+        (2, Some(current.hash()), (false, false, false)),
+    ] {
+        let request = HeartbeatRequest {
+            wait_ms: Some(600),
+            watermark: Some(10),
+            key_watermark_hash: hash.map(str::to_owned),
+            ..members[member].request(&mut fixture, true)
+        };
         let response = fixture.send(request.clone());
-        assert_eq!(response.key_watermark, ordering(fixture).key_watermark);
-        let parked = ParkedHeartbeat::try_park(&fixture.group(), &request, &response);
-        member.heartbeat(fixture);
-        parked.is_some()
-    };
-    hold(&mut fixture, 20, &[(1, 10)]);
-    assert!(!is_parked(&mut fixture));
-    assert!(is_parked(&mut fixture));
+        let has_hash = response.key_watermark_hash.as_deref() == Some(current.hash());
+        let has_list = response.key_watermark.as_ref() == Some(&current);
+        let is_parked = ParkedHeartbeat::try_park(&fixture.group(), &request, &response).is_some();
+        assert_eq!((has_hash, has_list, is_parked), expected, "member {member} with {hash:?}");
+    }
 }

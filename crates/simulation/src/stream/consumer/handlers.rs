@@ -221,6 +221,7 @@ impl StreamWorld {
         let has_bad_messages = self.faults_enabled && self.params.has_retry_limit();
         let always_fails = |message: &CallMessage| {
             self.failing_message == Some(message.id)
+                || self.fails_with_blocked_key(message.id)
                 || (has_bad_messages && message.id.is_multiple_of(BAD_MESSAGE_INTERVAL))
         };
         if messages.iter().any(always_fails) {

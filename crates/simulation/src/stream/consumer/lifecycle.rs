@@ -9,7 +9,7 @@ use super::membership::{Command, Member, Suspension};
 use super::{Consumer, ConsumerEvent, Process};
 use crate::common::clock::{Clock, millis, to_millis};
 use crate::common::redis::EPOCH;
-use crate::stream::world::{self, MEMBERS, StreamWorld};
+use crate::stream::world::{self, StreamWorld, member_id};
 
 impl StreamWorld {
     pub(crate) fn start_consumer(&mut self, group: usize, member_index: usize) {
@@ -17,7 +17,7 @@ impl StreamWorld {
         let process = self.process_for_new_consumer();
         let options = self.random_options(group, member_index);
         self.log(|world| {
-            let member = format!("{}/{}", world.name(group), MEMBERS[member_index]);
+            let member = format!("{}/{}", world.name(group), member_id(member_index));
             format!("consumer {consumer} of {member} starts in process {process} with {options:?}")
         });
         let instance_id = format!("i{consumer}");

@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use rsc_client::state::{Action, ConsumerState, Event, Identity, Settings, ShardState, Termination};
 use rsc_consumer_core::{self as core, Membership, Obstacle, Watermarks};
-use rsc_protocol::ordering::HeldKey;
+use rsc_protocol::ordering::{HeldKey, KeyWatermark};
 use rsc_protocol::{CapacityReport, HeartbeatEpoch, HeartbeatRequest, HeartbeatResponse, Status};
 
 use super::ConsumerEvent;
+use crate::common::actor::ActorWorld;
 use crate::common::clock::millis;
 use crate::stream::plan::StreamModelMutant;
 use crate::stream::world::StreamWorld;
@@ -103,12 +104,29 @@ impl StreamWorld {
         if self.plan.has_mutant(StreamModelMutant::EpochAdoptedFirst)
             && let Some(by_key) = &mut response.key_watermark
         {
-            std::mem::swap(&mut by_key.held_keys, &mut member.late_held_keys);
+            let former = std::mem::replace(&mut member.late_held_keys, by_key.held_keys().to_vec());
+            *by_key = KeyWatermark::new(by_key.epoch(), former);
         }
         if matches!(response.status, Status::Ok | Status::SyncMetadata | Status::RevokePending) {
             member.membership.adopt_timing(&response);
         }
         self.run_heartbeat_loop(consumer, Event::Response(response));
+    }
+
+    /// Checks that a member with shards has the two watermarks of the metadata version that it reports.
+    fn check_watermarks(&mut self, consumer: usize, request: &HeartbeatRequest) {
+        let group = self.consumers[consumer].group;
+        let version = (group, request.metadata_version, request.metadata_token.clone().unwrap_or_default());
+        let Some(stored) = self.orderings.get(&version) else { return };
+        let expected = Watermarks::new(Some(stored.watermark), stored.key_watermark.clone());
+        if let Some(state) = &self.consumers[consumer].member.state
+            && !request.owned_shards.is_empty()
+            && *state.watermarks() != expected
+        {
+            let found = state.watermarks();
+            let message = format!("watermarks-match: consumer {consumer} has {found:?}, not {expected:?}");
+            self.report_violation(message);
+        }
     }
 
     fn must_stay_out(&self, consumer: usize) -> bool {
@@ -206,6 +224,7 @@ impl StreamWorld {
                     member.waiting_join = Some(*request);
                 } else {
                     member.waiting_join = None;
+                    self.check_watermarks(consumer, &request);
                     self.send_heartbeat(consumer, *request);
                 }
             }

@@ -52,7 +52,7 @@ pub(crate) struct Process {
 pub(crate) struct Consumer {
     pub(crate) process: usize,
     pub(crate) group: usize,
-    /// The index of its member ID in [`MEMBERS`](super::world::MEMBERS).
+    /// The index of its [member ID](super::world::member_id).
     pub(crate) member_index: usize,
     pub(crate) options: Options,
     pub(crate) core: ConsumerCore,

@@ -3,7 +3,7 @@
 use rsc_consumer_core::{BatchLimits, CallKind, Settings};
 
 use crate::common::clock::millis;
-use crate::stream::world::{MEMBERS, StreamWorld};
+use crate::stream::world::{StreamWorld, member_id};
 
 /// The longest duration of a healthy call, for each unit of `concurrency`. All consumers keep up with it.
 const HEALTHY_CALL_MS: i64 = 60;
@@ -62,8 +62,8 @@ impl StreamWorld {
         let mut settings = Settings {
             consumer_group: self.groups[group].key.consumer_group().to_owned(),
             group_hash: group as u64,
-            member_id: MEMBERS[member_index].to_owned(),
-            consumer_name: format!("{}:{:04}", MEMBERS[member_index], self.consumers.len()),
+            member_id: member_id(member_index),
+            consumer_name: format!("{}:{:04}", member_id(member_index), self.consumers.len()),
             concurrency: 1 << rng.below(4),
             order: self.params.order,
             handler_timeout: millis(timing.rebalance),
@@ -75,6 +75,10 @@ impl StreamWorld {
             command_timeout: millis(rng.between(lease / 8, lease / 2)),
             ..Settings::default()
         };
+        if self.plan.is_large() {
+            // A small buffer could not keep the failing keys.
+            return settings;
+        }
         if rng.chance(0.5) {
             settings.read_ahead = 1 + rng.below(8);
             settings.max_buffered = settings.read_ahead * (1 + rng.below(4));

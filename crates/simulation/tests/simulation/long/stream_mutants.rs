@@ -53,7 +53,13 @@ const HELD_KEY_CASES: &[Case] = &[
     ("FenceReadAfterWalk", "key-order", NoFaults, 3),
     ("ScanLimitIgnored", "key-order", NoFaults, 7),
     ("NewestEpochHeld", "key-order", NoFaults, 3),
-    ("EpochAdoptedFirst", "key-order", NoFaults, 3),
+    ("EpochAdoptedFirst", "watermarks-match", NoFaults, 3),
+];
+
+const LARGE_RUN_CASES: &[Case] = &[
+    ("FewKeysHeld", "other-keys-finish", NoFaults, 990),
+    ("HeldKeysKnownByVersion", "watermarks-match", Rollback, 990),
+    ("AbsentHeldKeysKept", "watermarks-match", NoFaults, 990),
 ];
 
 const RETAINED_KEY_CASES: &[Case] = &[
@@ -104,6 +110,7 @@ fn every_mutant_has_a_case() {
         ROUTING_LEASE_CASES,
         KEY_ORDER_CASES,
         HELD_KEY_CASES,
+        LARGE_RUN_CASES,
         RETAINED_KEY_CASES,
         CONSUMER_CASES,
     ];
@@ -131,6 +138,11 @@ fn catches_key_order_mutants() {
 #[test]
 fn catches_held_key_mutants() {
     assert_caught(HELD_KEY_CASES, StreamPlan::has_blocked_key);
+}
+
+#[test]
+fn catches_mutants_of_large_runs() {
+    assert_caught(LARGE_RUN_CASES, StreamPlan::is_large);
 }
 
 #[test]
