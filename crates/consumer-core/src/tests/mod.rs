@@ -261,7 +261,8 @@ impl Fixture {
             Request::CountPending => Reply::PendingCount(self.read - self.acknowledged.len().min(self.read)),
             Request::LookUpPending(ids) => {
                 let row = |id: &EntryId| PendingEntry { id: *id, consumer: String::new(), idle: 0, count: 1 };
-                Reply::Pending(ids.iter().map(row).collect())
+                let pending = ids.iter().filter(|id| !self.acknowledged.contains(&id.milliseconds));
+                Reply::Pending(pending.map(row).collect())
             }
             Request::UpdateRecord(_) => Reply::RecordExisted(true),
             Request::ListPending { after, .. } => {
