@@ -8,7 +8,7 @@ use rsc_client::{ConnectionSettings, RedisMode};
 use rsc_protocol::keys::shard_key;
 use rsc_testkit::{Daemon, Hook, Proxy, RedisCluster, RedisSentinel, RedisServer, Stream, Tool, wait_until};
 
-use crate::support::EventLog;
+use crate::support::{EventLog, ms};
 
 fn consumer(daemon: &Daemon, redis: ConnectionSettings) -> ConsumerBuilder {
     Consumer::builder()
@@ -137,6 +137,45 @@ async fn watches_every_cluster_shard_until_a_node_refuses_a_connection() {
     .await;
     send(&["CONFIG", "SET", "maxclients", "1000"]).await;
     wait_until("the consumer has closed connections", async || watchers(node) <= 14).await;
+}
+
+/// A frozen master closes no connection, so only a timeout can end the wait for its messages.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn idle_shard_notices_its_frozen_master_after_its_neighbors_have_left() {
+    const SHARDS: u32 = 48;
+    const LEASE_MS: u64 = 4_000;
+    let cluster = RedisCluster::start();
+    let daemon = Daemon::builder(&["--redis-mode", "cluster"])
+        .set("redis", "urls", &cluster.urls().join(","))
+        .lease(LEASE_MS, 60_000)
+        .start();
+    let _stream = Stream::create(&daemon.api(), "orders", SHARDS, &["g"]).await;
+    // The group's metadata stays available, so the consumer keeps its lease.
+    let frozen = cluster.masters().into_iter().find(|node| *node != cluster.master_of("{orders:g}")).unwrap();
+    let is_on_frozen = |shard: &u32| cluster.master_of(&shard_key("orders", *shard)) == frozen;
+    let mut neighbors: Vec<u32> = (0..SHARDS).filter(is_on_frozen).collect();
+    let key = shard_key("orders", neighbors.remove(neighbors.len() / 2));
+    let slot = cluster.slot_of(&key);
+    let redis =
+        ConnectionSettings { mode: RedisMode::Cluster, urls: cluster.urls(), ..ConnectionSettings::new("") };
+    let log = EventLog::default();
+    let consumer = start(consumer(&daemon, redis), &log).await;
+    wait_until("the consumer has all shards", async || consumer.owned_shards().len() == SHARDS as usize)
+        .await;
+    // A wait for messages lasts longer the longer its shard has been idle.
+    tokio::time::sleep(ms(4 * LEASE_MS + 1_000)).await;
+
+    let pause = serde_json::json!({"shards": neighbors, "requestedBy": "test"});
+    daemon.api().post("/coord/v1/streams/orders/groups/g/pause", &pause).await.success();
+    let remaining = SHARDS as usize - neighbors.len();
+    wait_until("the neighbors have left", async || consumer.owned_shards().len() == remaining).await;
+    cluster.pause(frozen);
+    let successor = cluster.wait_for_failover(slot, frozen);
+    cluster.command::<String>(successor, &["XADD", &key, "*", "number", "0"]);
+    let added_at = std::time::Instant::now();
+
+    wait_for_all(&log, 0..1).await;
+    assert!(added_at.elapsed() < ms(2 * LEASE_MS), "waited {:?}", added_at.elapsed());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

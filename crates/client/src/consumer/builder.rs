@@ -20,7 +20,6 @@ use super::failure_log::FailureLog;
 use super::handle::{Callbacks, Consumer, Receiver, Shard};
 use super::io::connections::ConsumerConnections;
 use super::io::request_slots::RequestSlots;
-use super::io::sentries::Sentries;
 use super::lease::MemberLease;
 use super::message::{BoxError, Handler, Message};
 use super::metrics::Metrics;
@@ -569,7 +568,6 @@ impl ConsumerBuilder {
             request_slots: RequestSlots::default(),
             deployment: DeploymentCheck::new(settings.selected_database()),
             arrivals: Arc::clone(&connections.arrivals),
-            sentries: Sentries::default(),
             metrics: Metrics::new(&group, &self.options.core.member_id),
             group,
             options: self.options,

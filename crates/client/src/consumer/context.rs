@@ -15,7 +15,6 @@ use super::failure_log::FailureLog;
 use super::io::Commands;
 use super::io::arrivals::Arrivals;
 use super::io::request_slots::RequestSlots;
-use super::io::sentries::Sentries;
 use super::lease::MemberLease;
 use super::metrics::Metrics;
 use super::options::Options;
@@ -35,7 +34,6 @@ pub(crate) struct Context {
     pub(crate) request_slots: RequestSlots,
     /// Shared with the consumers that have the same connections.
     pub(crate) arrivals: Arc<Arrivals>,
-    pub(crate) sentries: Sentries,
     pub(crate) group: GroupKey,
     pub(crate) options: Options,
     pub(crate) lease: Arc<MemberLease>,

@@ -13,7 +13,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use rsc_consumer_core::WaitEnd;
 use rsc_protocol::monitoring::EntryId;
-use rsc_redis::{CommandError, ErrorDetail, RedisClient, ServerError};
+use rsc_redis::{CommandError, RedisClient, ServerError};
 use tokio::sync::{Notify, watch};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, timeout};
@@ -25,10 +25,9 @@ use crate::transport::redis::is_transient_code;
 
 /// `BLOCK 0` would block forever.
 const MIN_BLOCK: Duration = Duration::from_millis(1);
-/// The longest command of a [sentry](super::sentries), unless half a lease is shorter.
-const MAX_SENTRY_BLOCK: Duration = Duration::from_secs(10);
-/// The longest command of any other watcher.
-const MAX_BLOCK: Duration = Duration::from_secs(60);
+/// The longest command, unless half a lease is shorter. A blocked connection cannot be told from one that was
+/// dropped, or whose server has frozen, until its command should have ended.
+const MAX_BLOCK: Duration = Duration::from_secs(10);
 /// The delay before watching again after a failure, or when no connection is free.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
@@ -281,35 +280,17 @@ impl Watcher {
         quiet_for: Duration,
     ) -> Result<Vec<(String, EntryId)>, CommandError> {
         let redis = &context.redis;
-        let sentry = context.sentries.of_server(redis.server_of(&self.key));
-        let sentry_block = redis.limit_block(MAX_SENTRY_BLOCK).max(MIN_BLOCK);
-        let block = if !watched.is_complete {
-            // A shard that was just woken will probably be idle again soon, so return in time to include it.
-            quiet_for.clamp(MIN_BLOCK, sentry_block)
-        } else if sentry.claim(&self.key, sentry_block) {
-            sentry_block
-        } else {
-            quiet_for.clamp(sentry_block, MAX_BLOCK)
-        };
+        let max_block = redis.limit_block(MAX_BLOCK).max(MIN_BLOCK);
+        // A shard that was just woken will probably be idle again soon, so return in time to include it.
+        let block = if watched.is_complete { max_block } else { quiet_for.clamp(MIN_BLOCK, max_block) };
         let mut command = redis::cmd("XREAD");
         command.arg("COUNT").arg(1).arg("BLOCK").arg(block.as_millis().to_string()).arg("STREAMS");
         let (keys, ids): (Vec<&str>, Vec<EntryId>) =
             watched.shards.iter().map(|(key, id)| (key.as_str(), *id)).unzip();
         command.arg(keys).arg(ids);
 
-        let sent_at = Instant::now();
-        let reply = tokio::select! {
-            reply = redis.blocking(&self.key, &command, block) => reply,
-            () = sentry.timed_out.notified() => {
-                redis.close_blocking(&self.key);
-                let detail = ErrorDetail::other("another connection to the server has got no reply");
-                return Err(CommandError::Unknown(detail.unavailable()));
-            }
-        };
-        if matches!(reply, Err(CommandError::Unknown(_))) && sent_at.elapsed() > block {
-            sentry.timed_out.notify_waiters();
-        }
-        let streams = entries::parse_streams(reply?).map_err(CommandError::Unknown)?;
+        let reply = redis.blocking(&self.key, &command, block).await?;
+        let streams = entries::parse_streams(reply).map_err(CommandError::Unknown)?;
         Ok(streams.into_iter().filter_map(|(key, entries)| Some((key, entries.first()?.position))).collect())
     }
 }

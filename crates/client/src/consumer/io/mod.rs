@@ -5,7 +5,7 @@
 //! | `shard` | Sends one session's requests while their lease lasts |
 //! | `request_slots` | Limits the requests that are in flight on one server |
 //! | `requests`, `commands`, `scripts` | Turn a request into commands, and their results into its reply |
-//! | `arrivals`, `sentries`, `watch_limits` | Wait for the messages of idle shards |
+//! | `arrivals`, `watch_limits` | Wait for the messages of idle shards |
 //! | `connections` | Shares connections among the consumers of the process |
 //!
 //! This module is public for the simulation, which compares its model of Redis with [`execute`]. It is not
@@ -17,7 +17,6 @@ pub(super) mod connections;
 pub(super) mod request_slots;
 mod requests;
 mod scripts;
-pub(super) mod sentries;
 pub(super) mod shard;
 mod watch_limits;
 
