@@ -255,6 +255,25 @@ async fn failure_counts_only_while_the_health_check_passes() {
 }
 
 #[tokio::test]
+async fn frozen_application_loses_its_shards_although_a_request_is_open() {
+    let forwarding = Forwarding::new().await;
+    forwarding.publish("running", json!(["hold"])).await;
+    let mut application = forwarding.start_application();
+    let health = format!("--health-url=http://127.0.0.1:{}/health", forwarding.port);
+    let _sidecar = forwarding.start_sidecar(&[&health, "--max-deliveries=1"]);
+    forwarding.requests(1).await;
+
+    application.signal(Signal::STOP);
+    forwarding.wait_for_member("EXPIRED").await;
+
+    application.signal(Signal::CONT);
+    application.signal(Signal::USR2);
+    wait_until_acked(&forwarding.fixture.redis, 1).await;
+    assert_eq!(deliveries(&forwarding.requests(2).await, "running"), [1, 2]);
+    assert_eq!(forwarding.dead_letters().await, BTreeMap::new());
+}
+
+#[tokio::test]
 async fn trouble_of_one_stream_does_not_stop_the_others() {
     let forwarding = Forwarding::new().await;
     for stream in ["unreachable", "stuck"] {

@@ -179,7 +179,10 @@ impl Application {
         let mut unavailable = self.unavailable.subscribe();
         loop {
             let reason = unavailable.borrow_and_update().clone();
+            let is_frozen = self.health.as_ref().is_some_and(|health| health.is_frozen());
             match reason {
+                // A drain would wait for each open request until its handler timeout.
+                Some(reason) if is_frozen => consumer.suspend(reason),
                 // An application that shuts down closes its port but finishes its requests, and the next
                 // owner must not run beside them. The requests to one that crashed have already ended.
                 Some(reason) => consumer.drain_and_suspend(reason),

@@ -16,6 +16,8 @@ use crate::secret::Secret;
 
 const INTERVAL: Duration = Duration::from_millis(500);
 const TIMEOUT: Duration = Duration::from_secs(5);
+/// An application that answers neither a check nor a delivery for this long is frozen, not busy.
+const MAX_SILENCE: Duration = Duration::from_secs(20);
 
 pub(super) struct HealthCheck {
     client: reqwest::Client,
@@ -29,8 +31,8 @@ pub(super) struct HealthCheck {
     deliveries: Counter,
     /// Whether a delivery has timed out since the application last answered anything.
     is_stalled: AtomicBool,
-    /// Whether the application has answered a delivery since the last check began.
-    has_answered: AtomicBool,
+    /// When the application last answered a check or a delivery.
+    answered_at: parking_lot::Mutex<Instant>,
     state: watch::Sender<State>,
 }
 
@@ -41,6 +43,8 @@ struct State {
     failed_at: Option<Instant>,
     /// Whether every check since one that passed has only timed out.
     is_slow: bool,
+    /// Whether the last check timed out after [`MAX_SILENCE`].
+    is_frozen: bool,
 }
 
 impl State {
@@ -77,7 +81,7 @@ impl Delivery<'_> {
 impl Drop for Delivery<'_> {
     fn drop(&mut self) {
         if self.is_answered {
-            self.health.has_answered.store(true, Ordering::Relaxed);
+            *self.health.answered_at.lock() = Instant::now();
             self.health.is_stalled.store(false, Ordering::Relaxed);
         } else if self.started_at.elapsed() >= self.health.timeout {
             self.health.is_stalled.store(true, Ordering::Relaxed);
@@ -100,11 +104,12 @@ impl HealthCheck {
             checked_at: Mutex::default(),
             deliveries: Counter::default(),
             is_stalled: AtomicBool::new(false),
-            has_answered: AtomicBool::new(false),
+            answered_at: Instant::now().into(),
             state: watch::Sender::new(State {
                 error: Some(WAITING.to_owned()),
                 failed_at: None,
                 is_slow: false,
+                is_frozen: false,
             }),
         })
     }
@@ -124,6 +129,12 @@ impl HealthCheck {
     /// Returns whether the check fails only by timing out, which other traffic can cause too.
     pub(super) fn is_slow(&self) -> bool {
         self.state.borrow().is_slow
+    }
+
+    /// Returns whether the application has been silent for so long that its open requests are not worth
+    /// waiting for.
+    pub(super) fn is_frozen(&self) -> bool {
+        self.state.borrow().is_frozen
     }
 
     /// Returns whether the application has hung. After a delivery has timed out, this waits for a check.
@@ -171,14 +182,17 @@ impl HealthCheck {
                 self.state.send_modify(|state| {
                     state.error = None;
                     state.is_slow = false;
+                    state.is_frozen = false;
                 });
             }
             Outcome::Down(error) => self.state.send_modify(|state| {
                 state.is_slow = false;
+                state.is_frozen = false;
                 state.record_failure(&error);
             }),
             Outcome::TimedOut => self.state.send_modify(|state| {
                 state.is_slow |= state.error.is_none();
+                state.is_frozen = self.is_silent();
                 state.record_failure("timed out");
             }),
             Outcome::Busy => {}
@@ -191,26 +205,37 @@ impl HealthCheck {
         if let Some(secret) = &self.secret {
             request = request.bearer_auth(secret.expose());
         }
-        self.has_answered.store(false, Ordering::Relaxed);
-        match request.send().await {
+        let sent_at = Instant::now();
+        let result = request.send().await;
+        if result.is_ok() {
+            *self.answered_at.lock() = Instant::now();
+        }
+        match result {
             Ok(mut response) if response.status().is_success() => {
                 // Closing early would put an error into the server's log.
                 let _ = super::response::discard_body(&mut response).await;
                 Outcome::Up
             }
             Ok(response) => Outcome::Down(format!("HTTP {}", response.status().as_u16())),
-            Err(error) if error.is_timeout() && self.is_busy() => Outcome::Busy,
+            Err(error) if error.is_timeout() && self.is_busy(sent_at) => Outcome::Busy,
             Err(error) if error.is_timeout() => Outcome::TimedOut,
             Err(error) => Outcome::Down(root_cause(error)),
         }
     }
 
-    /// Returns whether deliveries may have occupied every worker of the application during a check.
+    /// Returns whether deliveries may have occupied every worker of the application during the check that was
+    /// sent at `sent_at`.
     ///
-    /// If the application hangs instead, the check fails once one of those deliveries has timed out.
-    fn is_busy(&self) -> bool {
+    /// If the application hangs instead, the check fails after [`MAX_SILENCE`], or once one of those deliveries
+    /// has timed out.
+    fn is_busy(&self, sent_at: Instant) -> bool {
+        let has_answered = *self.answered_at.lock() >= sent_at;
         let is_working = self.deliveries.get() > 0 && !self.is_stalled.load(Ordering::Relaxed);
-        is_working || self.has_answered.load(Ordering::Relaxed)
+        has_answered || (is_working && !self.is_silent())
+    }
+
+    fn is_silent(&self) -> bool {
+        self.answered_at.lock().elapsed() >= MAX_SILENCE
     }
 }
 
@@ -243,6 +268,20 @@ mod tests {
         delivery.record_status(StatusCode::INTERNAL_SERVER_ERROR);
         drop(delivery);
         assert!(!health.has_hung().await);
+    }
+
+    #[tokio::test]
+    async fn answered_delivery_restarts_the_silence_after_which_the_application_is_frozen() {
+        let (_listener, health) = silent_application();
+        let _still_running = health.start_delivery();
+        *health.answered_at.lock() -= MAX_SILENCE;
+        health.start_delivery().record_status(StatusCode::NO_CONTENT);
+        health.check().await;
+        assert_eq!((health.error(), health.is_frozen()), (None, false));
+
+        *health.answered_at.lock() -= MAX_SILENCE;
+        health.check().await;
+        assert!(health.error().is_some() && health.is_frozen());
     }
 
     #[tokio::test]
