@@ -206,3 +206,60 @@ async fn uses_new_consumer_name_per_start_and_keeps_recent_names() {
     assert!(names.len() == 3 && names[2] == "recent", "{names:?}");
     assert!(names[0].starts_with("a:") && names[1].starts_with("a:"), "{names:?}");
 }
+
+mod exclusive {
+    use std::time::Instant;
+
+    use super::*;
+
+    const SHARDS: u32 = 12;
+
+    /// Handles a backlog of large messages over 100 Mbit/s, while the same process reads a second stream.
+    async fn assert_backlog_delays_no_other_stream(is_pending: bool) {
+        let (redis, daemon, _stream, log) = setup(SHARDS).await;
+        let _mail = Stream::create(&daemon.api(), "mail", 1, &["g"]).await;
+        let payload = "x".repeat(100_000);
+        let mut connection = redis.connection().await;
+        for shard in 0..SHARDS {
+            let key = format!("orders:{shard}");
+            let mut pipeline = redis::pipe();
+            for number in 0..50 {
+                pipeline.cmd("XADD").arg(&[key.as_str(), "*", "payload", &payload, "rsc-key"]).arg(number);
+            }
+            if is_pending {
+                pipeline.cmd("XREADGROUP").arg(&["GROUP", "g", "dead", "STREAMS", &key, ">"]);
+            }
+            pipeline.query_async::<()>(&mut connection).await.unwrap();
+        }
+        let proxy = Proxy::start(redis.port());
+        proxy.limit_bandwidth(12_500_000);
+        let mail_log = EventLog::default();
+        let mail = consumer_builder(&daemon, &redis, &mail_log, "a").redis(proxy.redis_url()).stream("mail");
+        let _mail = mail.start(recording_handler(&mail_log)).await.unwrap();
+        wait_until("the shard is assigned", async || mail_log.shard_events() == ["+0"]).await;
+        let orders = consumer_builder(&daemon, &redis, &log, "a").redis(proxy.redis_url());
+        let _orders = orders.start(recording_handler(&log)).await.unwrap();
+
+        let began_at = Instant::now();
+        let mut longest_wait = Duration::ZERO;
+        while log.numbers().len() < 400 {
+            let handled = mail_log.numbers().len();
+            redis.exec(&["XADD", "mail:0", "*", "number", "0"]);
+            let added_at = Instant::now();
+            mail_log.wait_for_messages(handled + 1).await;
+            longest_wait = longest_wait.max(added_at.elapsed());
+            assert!(began_at.elapsed() < rsc_testkit::DEADLINE, "the backlog is not being handled");
+        }
+        assert!(longest_wait < ms(1_000), "waited {longest_wait:?}");
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn reading_a_backlog_delays_no_other_stream() {
+        assert_backlog_delays_no_other_stream(false).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn claiming_a_backlog_delays_no_other_stream() {
+        assert_backlog_delays_no_other_stream(true).await;
+    }
+}

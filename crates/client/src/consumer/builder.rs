@@ -568,6 +568,7 @@ impl ConsumerBuilder {
             request_slots: RequestSlots::default(),
             deployment: DeploymentCheck::new(settings.selected_database()),
             arrivals: Arc::clone(&connections.arrivals),
+            windows: Arc::clone(&connections.windows),
             metrics: Metrics::new(&group, &self.options.core.member_id),
             group,
             options: self.options,

@@ -15,6 +15,7 @@ use super::failure_log::FailureLog;
 use super::io::Commands;
 use super::io::arrivals::Arrivals;
 use super::io::request_slots::RequestSlots;
+use super::io::windows::Windows;
 use super::lease::MemberLease;
 use super::metrics::Metrics;
 use super::options::Options;
@@ -34,6 +35,8 @@ pub(crate) struct Context {
     pub(crate) request_slots: RequestSlots,
     /// Shared with the consumers that have the same connections.
     pub(crate) arrivals: Arc<Arrivals>,
+    /// Shared in the same way.
+    pub(crate) windows: Arc<Windows>,
     pub(crate) group: GroupKey,
     pub(crate) options: Options,
     pub(crate) lease: Arc<MemberLease>,

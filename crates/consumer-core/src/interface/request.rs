@@ -145,6 +145,8 @@ pub enum Reply {
     /// `check` fails if only the read itself has succeeded.
     Read {
         entries: Vec<Entry>,
+        /// Whether the read stopped at its limit, which the driver may have set below the request's `count`.
+        has_unread: bool,
         check: Result<ReadCheck, RequestError>,
     },
     /// `None` if the shard lacks the group.

@@ -104,7 +104,6 @@ enum State {
     Claiming(Claim, Source),
     /// `confirmed_count` is that of the fence before the read.
     Reading {
-        count: usize,
         confirmed_count: u64,
     },
     VerifyingEpochs(Vec<Slot>, Source),
@@ -376,7 +375,7 @@ impl Reader {
             Load::New => {
                 let confirmed_count = context.session.fence.confirmed_count;
                 let request = Request::Read { count, known_up_to: self.known_up_to };
-                self.send(context, request, State::Reading { count, confirmed_count });
+                self.send(context, request, State::Reading { confirmed_count });
             }
         }
     }
@@ -448,10 +447,10 @@ impl Reader {
                 Some(slots) => self.accept_claimed(context, slots, source),
                 None => self.state = State::Claiming(claim, source),
             },
-            (State::Reading { count, confirmed_count }, Ok(Reply::Read { entries, check })) => {
+            (State::Reading { confirmed_count }, Ok(Reply::Read { entries, has_unread, check })) => {
                 // After a failure, the messages just read are pending, so a scan claims them in order.
                 let check = check.inspect_err(|_| self.scan = Some(PendingScan::full()))?;
-                self.on_read(context, entries, &check, count, confirmed_count);
+                self.on_read(context, entries, &check, has_unread, confirmed_count);
             }
             (State::ReadingCursor, Ok(Reply::Cursor(cursor))) => {
                 // Another read precedes the wait. It finds a message that a late read has just moved the
@@ -516,7 +515,7 @@ impl Reader {
         context: &mut Context<'_>,
         entries: Vec<Entry>,
         check: &ReadCheck,
-        count: usize,
+        has_unread: bool,
         confirmed_count: u64,
     ) {
         let to_slot = |entry| claim::to_slot(context, entry, Attempts::default());
@@ -549,7 +548,6 @@ impl Reader {
             context.report(Notice::MessagesRead(slots.len()));
         }
         context.session.read_at = context.now;
-        let has_unread = slots.len() == count;
         self.accept(context, slots, Source::New { has_unread });
     }
 

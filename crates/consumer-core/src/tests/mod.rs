@@ -240,7 +240,8 @@ impl Fixture {
                 self.read = *numbers.end();
                 let check =
                     ReadCheck { first_pending: None, owner: self.owners[&session].clone().into_bytes() };
-                Reply::Read { entries: numbers.map(|number| self.entry(number)).collect(), check: Ok(check) }
+                let entries: Vec<_> = numbers.map(|number| self.entry(number)).collect();
+                Reply::Read { has_unread: entries.len() == *count, entries, check: Ok(check) }
             }
             Request::Claim(messages) => {
                 self.pending.retain(|row| messages.iter().all(|(id, _)| *id != row.id));

@@ -124,7 +124,8 @@ impl Streams {
             first_pending: pending.find(|id| *id > known_up_to),
             owner: self.owner_field(client),
         };
-        Ok(Reply::Read { entries: ids.into_iter().map(|id| self.entry(id)).collect(), check: Ok(check) })
+        let entries: Vec<_> = ids.into_iter().map(|id| self.entry(id)).collect();
+        Ok(Reply::Read { has_unread: entries.len() == count, entries, check: Ok(check) })
     }
 
     /// Runs `read_requests.lua`.

@@ -4,6 +4,7 @@
 //! | --- | --- |
 //! | `shard` | Sends one session's requests while their lease lasts |
 //! | `request_slots` | Limits the requests that are in flight on one server |
+//! | `windows` | Limits the bytes of messages that are on their way from one server |
 //! | `requests`, `commands`, `scripts` | Turn a request into commands, and their results into its reply |
 //! | `arrivals`, `watch_limits` | Wait for the messages of idle shards |
 //! | `connections` | Shares connections among the consumers of the process |
@@ -19,6 +20,7 @@ mod requests;
 mod scripts;
 pub(super) mod shard;
 mod watch_limits;
+pub(super) mod windows;
 
 pub use self::commands::Commands;
 pub(crate) use self::requests::is_shard_missing;

@@ -181,7 +181,11 @@ impl<C: Connection> Shard<'_, C> {
         let check = parse_pending(reply()).and_then(|rows| {
             Ok(ReadCheck { first_pending: rows.first().map(|row| row.id), owner: parse_owner(reply())? })
         });
-        Ok(Reply::Read { entries, check: check.map_err(to_request_error) })
+        Ok(Reply::Read {
+            has_unread: entries.len() == count,
+            entries,
+            check: check.map_err(to_request_error),
+        })
     }
 
     async fn find_deleted(&self, ids: &[EntryId]) -> Result<Reply, CommandError> {

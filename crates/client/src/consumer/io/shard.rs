@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use ::redis::{Cmd, Value};
 use parking_lot::Mutex;
-use rsc_consumer_core::{Answer, OwnerStep, Reply, Request, RequestErrorKind};
+use rsc_consumer_core::{Answer, Entry, OwnerStep, Reply, Request, RequestErrorKind, StoredAttempts};
 use rsc_protocol::backoff::Backoff;
 use rsc_protocol::keys::dead_letter_key;
+use rsc_protocol::monitoring::EntryId;
 use rsc_redis::{CommandError, ConnectionRole, RedisClientError};
 use tokio::sync::Notify;
 
@@ -32,6 +33,27 @@ pub(crate) struct ShardIo {
     is_missing: AtomicBool,
     /// Notified after a request that can leave a consumer name behind.
     may_have_added_name: Notify,
+    /// These are kept apart, because the parked messages of one key can be much larger than the new ones.
+    read_size: MessageSize,
+    claimed_size: MessageSize,
+}
+
+/// The bytes to expect of each message in the next reply. It is unknown before the first.
+#[derive(Default)]
+struct MessageSize(Mutex<Option<usize>>);
+
+impl MessageSize {
+    fn get(&self) -> Option<usize> {
+        *self.0.lock()
+    }
+
+    /// Follows larger messages at once, and smaller ones gradually.
+    fn record(&self, entries: &[Entry]) {
+        let mut size = self.0.lock();
+        let previous = size.unwrap_or(0);
+        let total: usize = entries.iter().map(|entry| entry.size).sum();
+        *size = Some(total.checked_div(entries.len()).map_or(previous, |mean| mean.max(previous / 2)));
+    }
 }
 
 /// Sends the commands of one request, for as long as its lease allows.
@@ -63,6 +85,8 @@ impl ShardIo {
             key_damage: Mutex::default(),
             is_missing: AtomicBool::new(false),
             may_have_added_name: Notify::new(),
+            read_size: MessageSize::default(),
+            claimed_size: MessageSize::default(),
         }
     }
 
@@ -134,8 +158,60 @@ impl ShardIo {
                 only_reply(connection.send(ConnectionRole::Bulk, &key, &[immediate_wait()]).await)
                     .map(|_| Reply::Done)
             }
+            (&Request::Read { count, known_up_to }, _) => {
+                let read = |count| Request::Read { count, known_up_to };
+                self.load(&connection, &self.read_size, count, read).await
+            }
+            (Request::Claim(messages), _) => self.claim(&connection, messages).await,
             _ => requests::execute(&connection, &context.commands(self.lease.index), request).await,
         }
+    }
+
+    /// Claims the messages in as many parts as the server's window requires.
+    async fn claim(
+        &self,
+        connection: &RequestConnection<'_>,
+        mut messages: &[(EntryId, StoredAttempts)],
+    ) -> Result<Reply, CommandError> {
+        let mut claimed = Vec::new();
+        while !messages.is_empty() {
+            let wanted = messages.len();
+            let next_part =
+                |count: usize| Request::Claim(messages.split_off(..count).unwrap_or_default().to_vec());
+            match self.load(connection, &self.claimed_size, wanted, next_part).await {
+                Ok(Reply::Entries(entries)) => claimed.extend(entries),
+                // The request as a whole has had an effect.
+                Err(CommandError::NotSent(error)) if !claimed.is_empty() => {
+                    return Err(CommandError::Unknown(error));
+                }
+                other => return other,
+            }
+        }
+        Ok(Reply::Entries(claimed))
+    }
+
+    /// Executes the request that `request_for` returns for as many of the `wanted` messages as the server's
+    /// window allows.
+    async fn load(
+        &self,
+        connection: &RequestConnection<'_>,
+        size: &MessageSize,
+        wanted: usize,
+        request_for: impl FnOnce(usize) -> Request,
+    ) -> Result<Reply, CommandError> {
+        let context = &self.context;
+        let window = context.windows.of(&context.redis, &self.lease.stream_key);
+        let permit = match size.get() {
+            Some(size) => window.acquire(&context.group, wanted, size).await,
+            None => window.acquire(&context.group, 1, 0).await,
+        };
+        let request = request_for(permit.messages());
+        let reply = requests::execute(connection, &context.commands(self.lease.index), &request).await?;
+        if let Reply::Read { entries, .. } | Reply::Entries(entries) = &reply {
+            size.record(entries);
+            permit.finish(entries.len());
+        }
+        Ok(reply)
     }
 
     /// Periodically deletes other consumer names that have been idle for a lease and have no pending

@@ -141,7 +141,8 @@ impl Shard {
                 .insert(*id, Pending { consumer: name.to_owned(), count: 1, idle_at_zero: -millis(now) });
         }
         let check = ReadCheck { first_pending: None, owner: self.owner.clone().into_bytes() };
-        Reply::Read { entries: ids.into_iter().map(|id| self.entry(id)).collect(), check: Ok(check) }
+        let entries: Vec<_> = ids.into_iter().map(|id| self.entry(id)).collect();
+        Reply::Read { has_unread: entries.len() == count, entries, check: Ok(check) }
     }
 
     /// Returns those of the messages that are pending.

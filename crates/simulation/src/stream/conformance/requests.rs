@@ -210,7 +210,9 @@ fn describe(answer: Answer) -> String {
         entries.iter().map(|entry| (entry.position, entry.key().map(<[u8]>::to_vec))).collect()
     };
     match answer {
-        Ok(Reply::Read { entries, check }) => format!("read {:?} and {check:?}", keys(&entries)),
+        Ok(Reply::Read { entries, has_unread, check }) => {
+            format!("read {:?}, {has_unread} and {check:?}", keys(&entries))
+        }
         Ok(Reply::Entries(mut entries)) => {
             entries.sort_by_key(|entry| entry.position);
             format!("claimed {:?}", keys(&entries))
