@@ -82,39 +82,27 @@ async fn failed_message_is_redelivered_while_its_key_is_held() {
     assert!(others().iter().all(|(_, deliveries)| *deliveries == 1), "waiting is not an attempt");
 }
 
-/// At first, one more key fails than can be held.
 #[tokio::test]
-async fn healthy_keys_continue_beside_as_many_failing_keys_as_can_be_held() {
-    const FAILING_KEYS: u64 = 10_001;
+async fn healthy_keys_continue_beside_many_failing_keys() {
+    const FAILING_KEYS: u64 = 300;
     let (redis, daemon, stream, log) = setup_with(1, short_routing).await;
-    add_with_distinct_keys(&redis, 0..FAILING_KEYS).await;
+    // The producer uses the first of these keys too.
+    add_with_distinct_keys(&redis, 1..FAILING_KEYS + 1).await;
+    stream.scale(4).await;
+    publish(&daemon, &redis, 1_001..1_001 + KEYS).await;
     let seen = log.clone();
     let handler = move |message: consumer::Message| {
-        if number(&message) < FAILING_KEYS {
+        if number(&message) <= FAILING_KEYS {
             return std::future::ready(Err("out of stock"));
         }
         seen.record_delivery(&message);
         std::future::ready(Ok(()))
     };
-    let hour = ms(3_600_000);
-    let builder = consumer_builder(&daemon, &redis, &log, "a").retry_delay(hour).max_retry_delay(hour);
-    let _consumer = builder.concurrency(16).start(handler).await.unwrap();
-    wait_until("the plan says that the group will stop", async || {
-        let warnings = stream.plan(4).await.warnings.concat();
-        warnings.contains("10001 failing keys") && warnings.contains("will stop until they recover")
-    })
-    .await;
-
-    let (id, ..) = pending_entries(&redis, 0).await.pop().unwrap();
-    redis.exec(&["XACK", "orders:0", "g", &id]);
-    stream.scale(4).await;
-    let builder = Producer::builder().coordinator(daemon.url()).redis(redis.url()).stream("orders");
-    let producer = builder.start().await.unwrap();
-    for (key, number) in [("0", "20000"), ("1", "20001"), ("2", "20002"), ("healthy", "20003")] {
-        producer.publish(Message::new(key).field("number", number)).await.unwrap();
-    }
+    let builder = consumer_builder(&daemon, &redis, &log, "a").retry_delay(ms(60_000));
+    let consumer = builder.max_retry_delay(ms(60_000)).start(handler).await.unwrap();
     log.wait_for_messages(1).await;
-    assert_eq!(log.numbers(), [20_003]);
+    wait_for_heartbeats(&consumer, 2).await;
+    assert_eq!(log.numbers(), [1_020], "only key 0 has no failing message");
 }
 
 #[tokio::test]

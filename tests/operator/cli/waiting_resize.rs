@@ -79,6 +79,33 @@ async fn says_which_groups_will_wait_and_why() {
 }
 
 #[tokio::test]
+async fn says_that_a_group_will_stop_if_more_keys_fail_than_can_be_held() {
+    let redis = RedisServer::start();
+    let daemon = Daemon::redis(&redis).long_lease().start();
+    let api = daemon.api();
+    let stream = Stream::create(&api, "orders", 2, &["g"]).await;
+    heartbeat_until_stable(&api, stream.group(), &mut [Member::new(&api, stream.group(), "m")]).await;
+    for shard in 0..2 {
+        publish(&redis, shard, 6_000);
+        deliver(&redis, "g", shard);
+    }
+    for (failing, blocked, expected) in [
+        (5_000, 5_000, "and then only their keys"),
+        (5_001, 5_001, "has 10002 failing keys"),
+        (5_001, 5_001, "the whole group will stop until they recover"),
+        (1, 6_000, "has 12000 blocked keys"),
+    ] {
+        let failing = json!({"count": failing, "longestMs": 0});
+        let report = json!({"memberId": "m", "blockedKeys": blocked, "failing": failing}).to_string();
+        for shard in 0..2 {
+            redis.exec(&["HSET", &format!("orders:{{orders:{shard}}}:g:mailbox"), "report", &report]);
+        }
+        let planned = run(&Cli::for_daemon(&daemon), "scale orders 8 --dry-run").await;
+        assert!(planned.contains(expected), "{planned}");
+    }
+}
+
+#[tokio::test]
 async fn blocked_rollback_accepts_the_commands_that_unblock_it() {
     let redis = RedisServer::start();
     let daemon = start(&redis);

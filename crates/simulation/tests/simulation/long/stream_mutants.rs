@@ -57,7 +57,7 @@ const HELD_KEY_CASES: &[Case] = &[
 ];
 
 const LARGE_RUN_CASES: &[Case] = &[
-    ("FewKeysHeld", "other-keys-finish", NoFaults, 990),
+    ("FewKeysHeld", "other-keys-finish", NoFaults, 992),
     ("HeldKeysKnownByVersion", "watermarks-match", Rollback, 990),
     ("AbsentHeldKeysKept", "watermarks-match", NoFaults, 990),
 ];
