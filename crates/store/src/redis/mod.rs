@@ -9,20 +9,19 @@
 
 mod admin;
 mod audit;
-mod commit;
 mod cursors;
 mod deployment;
 mod distance;
 mod fences;
 mod idle;
 mod large;
+mod metadata;
 mod node_memory;
 mod pending;
 mod preflight;
 mod provision;
 mod replication;
 mod reply;
-mod routing;
 mod sample;
 mod scripts;
 mod settings;
@@ -35,16 +34,15 @@ mod stream_reads;
 mod tombstones;
 mod trim;
 
-use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use redis::{Cmd, ToRedisArgs, Value};
-use rsc_group_core::{RoutingState, StoreVersion, Tombstone, Write, WriteKind};
+use rsc_group_core::StoreVersion;
+use rsc_protocol::GroupKey;
 use rsc_protocol::keys::Keys;
-use rsc_protocol::{GroupKey, Timestamp};
 use rsc_redis::{CommandError, ConnectionRole, Deployment, IoRuntime, RedisClient, SettingsError};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -58,14 +56,10 @@ pub use self::replication::confirmed;
 use self::reply::{ScriptReply, WriteReply};
 use self::scripts::{SCRIPTS, Script};
 pub use self::settings::RedisSettings;
-use crate::api::traits::{GroupIndex, GroupStore, MessageStore, MetadataStore};
-use crate::api::types::{
-    LockResult, MutexToken, ReadResult, RenewOutcome, ReplicaShortfall, StoreError, WriteOutcome,
-};
-use crate::fields::{
-    HashUpdate, TOMBSTONE_IDENTITY_LEN, initial_version, partial_create, tombstone_fields, wrong_index_type,
-};
-use crate::metrics::{self, Operation};
+use crate::api::traits::{GroupIndex, GroupStore, MessageStore};
+use crate::api::types::{MutexToken, StoreError, WriteOutcome};
+use crate::fields::wrong_index_type;
+use crate::metrics;
 use crate::progress::report_progress;
 
 /// Group metadata in Redis.
@@ -306,153 +300,6 @@ impl GroupStore for RedisStore {
 impl MessageStore for RedisStore {
     fn round_trip(&self) -> Duration {
         self.distance.round_trip()
-    }
-}
-
-#[async_trait]
-impl MetadataStore for RedisStore {
-    async fn lock_and_load(
-        &self,
-        group: &GroupKey,
-        token: &MutexToken,
-        takeover: Option<&MutexToken>,
-        cached: Option<&StoreVersion>,
-    ) -> Result<LockResult, StoreError> {
-        let metadata = self.keys.metadata(group);
-        let mutex = self.keys.mutex(group);
-        let takeover = takeover.map_or("", MutexToken::as_str);
-        let has_cached = if cached.is_some() { "1" } else { "0" };
-        let [revision, live_revision, write_id] = version_args(cached.unwrap_or(&StoreVersion::default()));
-        let result = self
-            .run(
-                &SCRIPTS.lock_and_load,
-                &[&metadata, &mutex, &self.keys.tombstone(group)],
-                &[
-                    token.as_str(),
-                    takeover,
-                    &self.mutex_ttl,
-                    has_cached,
-                    &revision,
-                    &live_revision,
-                    &write_id,
-                    &self.max_metadata_bytes,
-                ],
-            )
-            .await
-            .map_err(CommandError::into_error)
-            .and_then(|value| reply::parse_lock(value, &mutex));
-        metrics::record_lock(&result);
-        result
-    }
-
-    async fn commit(
-        &self,
-        group: &GroupKey,
-        token: &MutexToken,
-        expected: &StoreVersion,
-        write: &Write,
-    ) -> WriteOutcome {
-        commit::commit(self, group, token, expected, write).await
-    }
-
-    fn supports_fast_path(&self) -> bool {
-        true
-    }
-
-    async fn try_renew_leases(
-        &self,
-        group: &GroupKey,
-        expected: &StoreVersion,
-        write: Option<&Write>,
-        times: RangeInclusive<Timestamp>,
-    ) -> RenewOutcome {
-        commit::try_renew_leases(self, group, expected, write, times).await
-    }
-
-    async fn commit_replicated(
-        &self,
-        group: &GroupKey,
-        token: &MutexToken,
-        expected: &StoreVersion,
-        write: &Write,
-        max_wait: Duration,
-    ) -> (WriteOutcome, Option<ReplicaShortfall>) {
-        commit::commit_replicated(self, group, token, expected, write, max_wait).await
-    }
-
-    async fn unlock(&self, group: &GroupKey, token: &MutexToken) -> Result<(), StoreError> {
-        self.release_mutex(&self.keys.mutex(group), token).await
-    }
-
-    async fn extend_lock(&self, group: &GroupKey, token: &MutexToken) -> Result<bool, StoreError> {
-        self.renew_mutex(&self.keys.mutex(group), token).await
-    }
-
-    async fn create(
-        &self,
-        group: &GroupKey,
-        token: &MutexToken,
-        tombstone: Option<&Tombstone>,
-        write: &Write,
-    ) -> WriteOutcome {
-        if !matches!(write.kind, WriteKind::Full { .. }) {
-            return WriteOutcome::NotApplied(partial_create());
-        }
-        let metadata = self.keys.metadata(group);
-        let mutex = self.keys.mutex(group);
-        let update = HashUpdate::new(&initial_version(tombstone), write);
-        let read = if tombstone.is_some() { "1" } else { "0" };
-        let identity = tombstone_fields(tombstone.unwrap_or(&Tombstone::default()));
-        let history = write.history.as_deref().unwrap_or_default();
-        let mut arguments: Vec<&str> = vec![token.as_str(), &self.mutex_ttl, history, read];
-        arguments.extend(identity.iter().take(TOMBSTONE_IDENTITY_LEN).map(|(_, text)| text.as_str()));
-        arguments.extend(update.set.iter().flat_map(|(name, text)| [name.as_ref(), text.as_ref()]));
-        let keys = [metadata.as_str(), &mutex, &self.keys.history(group), &self.keys.tombstone(group)];
-        let reply = self.run(&SCRIPTS.create, &keys, &arguments).await;
-        let outcome = self.write_outcome(reply, &mutex, update.version);
-        metrics::record_write(Operation::Create, &outcome);
-        outcome
-    }
-
-    async fn delete(
-        &self,
-        group: &GroupKey,
-        token: &MutexToken,
-        expected: Option<&StoreVersion>,
-        tombstone: Option<&Tombstone>,
-    ) -> WriteOutcome {
-        let metadata = self.keys.metadata(group);
-        let mutex = self.keys.mutex(group);
-        let checked = if expected.is_some() { "1" } else { "0" };
-        let [revision, live_revision, write_id] = version_args(expected.unwrap_or(&StoreVersion::default()));
-        let fields = tombstone.map(tombstone_fields);
-        let mut arguments: Vec<&str> = vec![token.as_str(), checked, &revision, &live_revision, &write_id];
-        arguments.extend(fields.iter().flatten().flat_map(|(name, text)| [*name, text.as_str()]));
-        let keys = [metadata.as_str(), &mutex, &self.keys.history(group), &self.keys.tombstone(group)];
-        let reply = self.run(&SCRIPTS.delete, &keys, &arguments).await;
-        let outcome = self.write_outcome(reply, &mutex, StoreVersion::default());
-        metrics::record_write(Operation::Delete, &outcome);
-        outcome
-    }
-
-    async fn read(&self, group: &GroupKey) -> Result<ReadResult, StoreError> {
-        let metadata = self.keys.metadata(group);
-        let tombstone = self.keys.tombstone(group);
-        let keys = [metadata.as_str(), &tombstone, &self.keys.mutex(group)];
-        let reply = self.run(&SCRIPTS.read, &keys, &[&self.max_metadata_bytes]).await;
-        reply::parse_read(reply.map_err(CommandError::into_error)?)
-    }
-
-    async fn read_version(&self, group: &GroupKey) -> Result<Option<StoreVersion>, StoreError> {
-        const FIELDS: [&str; 3] = ["revision", "liveRevision", "writeId"];
-        let metadata = self.keys.metadata(group);
-        let command = redis::cmd("HMGET").arg(&metadata).arg(&FIELDS).to_owned();
-        let values = self.run_command("read_version", &metadata, &command).await?;
-        Ok(rsc_group_core::read_version(&reply::parse_hmget(&FIELDS, values)?).ok())
-    }
-
-    async fn read_routing(&self, group: &GroupKey) -> Result<Option<RoutingState>, StoreError> {
-        routing::read_routing(self, group).await
     }
 }
 
