@@ -182,6 +182,17 @@ pub(crate) enum RedisMode {
     Sentinel,
 }
 
+impl RedisMode {
+    /// Returns the value of `redis.mode`.
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            RedisMode::Standalone => "standalone",
+            RedisMode::Cluster => "cluster",
+            RedisMode::Sentinel => "sentinel",
+        }
+    }
+}
+
 /// `[coordination]`: timing and limits for groups and members (protocol: "Timing").
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]

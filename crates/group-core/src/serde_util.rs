@@ -1,4 +1,4 @@
-//! Lenient deserializers for stored metadata.
+//! A lenient deserializer for stored metadata.
 
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
@@ -8,10 +8,4 @@ pub(crate) fn unknown_is_none<'de, D: Deserializer<'de>, T: serde::de::Deseriali
     input: D,
 ) -> Result<Option<T>, D::Error> {
     Ok(serde_json::from_value(Value::deserialize(input)?).ok())
-}
-
-pub(crate) fn null_is_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(
-    input: D,
-) -> Result<T, D::Error> {
-    Ok(Option::<T>::deserialize(input)?.unwrap_or_default())
 }

@@ -249,7 +249,7 @@ pub struct GroupResponse {
     #[serde(default)]
     pub live_members: usize,
     /// Whether the group accepts heartbeats. If not, see `errorCode` and `message` (extension).
-    #[serde(default = "yes")]
+    #[serde(default = "crate::yes")]
     pub healthy: bool,
     /// Whether members are resynchronising after Redis lost writes. Admin changes are rejected
     /// meanwhile (extension).
@@ -300,8 +300,4 @@ pub struct GroupRemoval {
     pub shards: ShardSet,
     /// Whether the coordinator had no such group. The group's state and counters are then blank.
     pub unmanaged: bool,
-}
-
-fn yes() -> bool {
-    true
 }

@@ -123,8 +123,21 @@ pub fn shell_quote(word: &str) -> String {
     quoted + "\""
 }
 
+/// Returns at most the first `count` characters of `text`.
+#[must_use]
+pub fn first_chars(text: &str, count: usize) -> &str {
+    text.char_indices().nth(count).map_or(text, |(end, _)| &text[..end])
+}
+
+fn yes() -> bool {
+    true
+}
+
 /// Deserializes `null` like an absent field.
-fn null_is_default<'de, D, T>(deserializer: D) -> Result<T, D::Error>
+///
+/// # Errors
+/// Fails if the value is neither `null` nor a `T`.
+pub fn null_is_default<'de, D, T>(deserializer: D) -> Result<T, D::Error>
 where
     D: serde::Deserializer<'de>,
     T: serde::Deserialize<'de> + Default,

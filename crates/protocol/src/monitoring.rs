@@ -210,6 +210,16 @@ pub struct Message {
     pub omitted_bytes: Option<u64>,
 }
 
+impl Message {
+    /// Estimates the memory that the message takes, in bytes.
+    #[must_use]
+    pub fn memory_size(&self) -> usize {
+        /// The memory that a field takes besides its name and value.
+        const FIELD_OVERHEAD_BYTES: usize = 128;
+        self.fields.iter().map(|(name, value)| name.0.len() + value.0.len() + FIELD_OVERHEAD_BYTES).sum()
+    }
+}
+
 /// Response of `GET …/history`.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

@@ -195,7 +195,7 @@ pub struct MigrationResponse {
     #[serde(default)]
     pub drain: Vec<DrainRow>,
     /// Whether a rollback is still possible (extension).
-    #[serde(default = "yes")]
+    #[serde(default = "crate::yes")]
     pub can_be_rolled_back: bool,
     /// Warnings about messages that stay unread, in the response to a rollback (extension).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -203,10 +203,6 @@ pub struct MigrationResponse {
     /// Whether this is the plan of a rollback. The other fields show the state before it (extension).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub dry_run: bool,
-}
-
-fn yes() -> bool {
-    true
 }
 
 /// Details of a rollback request.

@@ -157,7 +157,7 @@ fn coordinator_config(
     // Listen on loopback only if no client uses another address.
     let remote = coordinators.iter().find(|coordinator| !coordinator.is_loopback());
     let listen = remote.or(coordinators.first()).context("no coordinator URL")?.listen_address();
-    let mode = inputs::mode_name(*redis_mode);
+    let mode = redis_mode.name();
     let master =
         sentinel_master.as_ref().map(|name| format!("sentinel-master = \"{name}\"\n")).unwrap_or_default();
     let urls: Vec<String> = redis.iter().map(Endpoint::to_string).collect();
@@ -291,7 +291,7 @@ pub(super) fn redis_variables(redis: &RedisConfig, user: &str, password: &str) -
     let urls: Vec<String> = redis.urls.iter().map(|url| client_url(url, redis.mode)).collect();
     let mut variables = vec![variable("RSC_REDIS_URL", urls.join(","))];
     if redis.mode != RedisMode::Standalone {
-        variables.push(variable("RSC_REDIS_MODE", inputs::mode_name(redis.mode)));
+        variables.push(variable("RSC_REDIS_MODE", redis.mode.name()));
     }
     variables.extend(redis.sentinel_master.iter().map(|name| variable("RSC_REDIS_SENTINEL_MASTER", name)));
     variables.extend(redis.tls.ca_file.iter().map(|path| variable("RSC_REDIS_CA_FILE", path.display())));

@@ -113,18 +113,10 @@ impl Addresses {
     }
 }
 
-pub(super) fn mode_name(mode: RedisMode) -> &'static str {
-    match mode {
-        RedisMode::Standalone => "standalone",
-        RedisMode::Cluster => "cluster",
-        RedisMode::Sentinel => "sentinel",
-    }
-}
-
 fn requested_mode(arguments: &InitArguments) -> Result<Option<RedisMode>, UsageError> {
     let Some(name) = &arguments.redis_mode else { return Ok(None) };
     let modes = [RedisMode::Standalone, RedisMode::Cluster, RedisMode::Sentinel];
-    match modes.into_iter().find(|mode| mode_name(*mode) == name) {
+    match modes.into_iter().find(|mode| mode.name() == name) {
         Some(mode) => Ok(Some(mode)),
         None => Err(UsageError::new("--redis-mode must be standalone, cluster or sentinel".to_owned())),
     }

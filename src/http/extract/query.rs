@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use actix_web::HttpRequest;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use rsc_protocol::first_chars;
 use rsc_protocol::monitoring::{EntryId, FieldText};
 use url::form_urlencoded;
 
@@ -50,7 +51,7 @@ impl Query {
                     [] => "none".to_owned(),
                     known => known.join(", "),
                 };
-                let name = if is_secret { MASK.to_owned() } else { truncate(&name) };
+                let name = if is_secret { MASK } else { first_chars(&name, MAX_ECHOED_CHARS) };
                 return Err(ApiError::invalid(format!(
                     "unknown query parameter {name:?}: this route takes {accepted}"
                 )));
@@ -110,11 +111,7 @@ pub(crate) fn parse_unsigned<T: std::str::FromStr>(text: &str) -> Option<T> {
 }
 
 pub(crate) fn invalid_parameter(name: &str, text: &str, expected: &str) -> ApiError {
-    ApiError::invalid(format!("{name} is {:?}: expected {expected}", truncate(text)))
-}
-
-fn truncate(text: &str) -> String {
-    text.chars().take(MAX_ECHOED_CHARS).collect()
+    ApiError::invalid(format!("{name} is {:?}: expected {expected}", first_chars(text, MAX_ECHOED_CHARS)))
 }
 
 #[cfg(test)]

@@ -196,7 +196,7 @@ impl RequestObserver {
                     $level,
                     request_id = self.request_id,
                     method = self.method.as_str(),
-                    path = truncate(&canonical_path(self.uri.path())),
+                    path = rsc_protocol::first_chars(&canonical_path(self.uri.path()), MAX_LOGGED_PATH_CHARS),
                     status = status.as_u16(),
                     duration_ms,
                     error_code,
@@ -211,10 +211,6 @@ impl RequestObserver {
             _ => line!(Level::DEBUG),
         }
     }
-}
-
-fn truncate(path: &str) -> &str {
-    path.char_indices().nth(MAX_LOGGED_PATH_CHARS).map_or(path, |(end, _)| &path[..end])
 }
 
 fn is_mutation(method: &Method) -> bool {

@@ -32,7 +32,7 @@ use crate::error::StartError;
 use crate::transport::coordinator::{CoordinatorClient, CoordinatorSettings};
 use crate::transport::defaults;
 use crate::transport::deployment::DeploymentCheck;
-use crate::transport::redis::Redis;
+use crate::transport::redis::{Redis, unchecked};
 use crate::transport::will::WillConnector;
 use crate::transport::will_socket::ShareSocket;
 
@@ -584,7 +584,7 @@ impl ConsumerBuilder {
             let _ = startup::check(&context, &coordinator).await;
         }
         if !context.redis_activity.has_used_stream.load(Ordering::Relaxed) {
-            context.redis_activity.set_outage(Some(startup::unchecked()));
+            context.redis_activity.set_outage(Some(unchecked()));
         }
         Ok(Receiver(Consumer::spawn(
             runtime,

@@ -22,7 +22,7 @@ use crate::transport::connections::{Connections, Registry};
 use crate::transport::coordinator::{CoordinatorClient, CoordinatorSettings};
 use crate::transport::defaults;
 use crate::transport::deployment::DeploymentCheck;
-use crate::transport::redis::Redis;
+use crate::transport::redis::{Redis, unchecked};
 
 /// The default `proto-max-bulk-len` of Redis.
 const MAX_MESSAGE_SIZE: usize = 512 * 1024 * 1024;
@@ -237,7 +237,7 @@ impl ProducerBuilder {
             tracing::warn!(stream, %error, "Redis is unreachable; will retry on publish");
         }
         let is_connected = connected.is_ok();
-        *shared.stream_error.lock() = Some(connected.err().unwrap_or_else(startup::unchecked));
+        *shared.stream_error.lock() = Some(connected.err().unwrap_or_else(unchecked));
         let redis = Arc::new(redis);
         let sender =
             connections.runtime().spawn(sender::run(Arc::clone(&shared), Arc::clone(&redis), inputs, fetch));

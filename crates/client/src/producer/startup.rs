@@ -30,11 +30,6 @@ pub(super) async fn check(shared: &Shared, redis: &Redis) {
     }
 }
 
-/// Returns the stream's error until [`check`] has a result.
-pub(super) fn unchecked() -> RedisClientError {
-    ErrorDetail::other("the stream has not been found in Redis yet").unavailable()
-}
-
 /// Repeats [`check`] until it passes.
 pub(super) async fn wait_until_usable(shared: &Shared, redis: &Redis) {
     while shared.stream_error.lock().is_some() {

@@ -7,8 +7,8 @@ use ::redis::{Cmd, Value};
 use futures_util::future::select_ok;
 use parking_lot::Mutex;
 use rsc_redis::{
-    Cause, Claim, CommandError, ConnectionRole, Deadlines, RedisClient, RedisClientError, ReplicaWait,
-    Replicated,
+    Cause, Claim, CommandError, ConnectionRole, Deadlines, ErrorDetail, RedisClient, RedisClientError,
+    ReplicaWait, Replicated,
 };
 use tokio::time::Instant;
 
@@ -17,6 +17,11 @@ use crate::error::StartError;
 
 /// The number of shards in which a new client looks for its stream.
 const PROBED_SHARDS: u32 = 16;
+
+/// Returns the reason why a client is not ready, until its first look for the stream has a result.
+pub(crate) fn unchecked() -> RedisClientError {
+    ErrorDetail::other("the stream has not been found in Redis yet").unavailable()
+}
 
 /// Returns the text of an error that keeps a client from becoming ready.
 ///

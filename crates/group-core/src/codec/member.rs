@@ -2,7 +2,7 @@
 
 use rsc_protocol::admin::MemberState;
 use rsc_protocol::heartbeat::MAX_COUNTER;
-use rsc_protocol::{Epoch, MetadataVersion, RevokingState, ShardRef, ShardSet, Timestamp};
+use rsc_protocol::{Epoch, MetadataVersion, RevokingState, ShardRef, ShardSet, Timestamp, null_is_default};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
@@ -10,7 +10,7 @@ use super::error::{LoadError, out_of_range};
 use crate::config::{Settings, millis};
 use crate::model::group::Group;
 use crate::model::member::{Grant, LeaseState, Member, Revoking, Superseded, Termination, UnconfirmedGrants};
-use crate::serde_util::{null_is_default, unknown_is_none};
+use crate::serde_util::unknown_is_none;
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]

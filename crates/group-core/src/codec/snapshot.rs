@@ -12,7 +12,7 @@ use rsc_protocol::heartbeat::MAX_COUNTER;
 use rsc_protocol::ordering::MAX_SHARD_COUNT;
 use rsc_protocol::{
     ADOPTED_SCHEMA_VERSION, Epoch, FencingToken, GroupKey, MetadataVersion, SCHEMA_VERSION, ShardSet,
-    StoreRevision, Timestamp,
+    StoreRevision, Timestamp, null_is_default,
 };
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Map, Value};
@@ -30,7 +30,7 @@ use crate::model::member::Grant;
 use crate::model::member_map::{Members, Targets};
 use crate::model::ordering::KeyOrder;
 use crate::model::warning::Warning;
-use crate::serde_util::{null_is_default, unknown_is_none};
+use crate::serde_util::unknown_is_none;
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]

@@ -6,13 +6,12 @@ use std::borrow::Cow;
 
 use rsc_protocol::history::StepKind;
 use rsc_protocol::resize::{MigrationKind, MigrationResponse, MigrationState, Retire, RollbackNote};
-use rsc_protocol::{GroupKey, ShardRef, ShardSet, Timestamp};
+use rsc_protocol::{GroupKey, ShardRef, ShardSet, Timestamp, null_is_default};
 use serde::{Deserialize, Serialize};
 
 use super::group::Group;
 use super::ordering::Layouts;
 use crate::config::{Settings, millis};
-use crate::serde_util::null_is_default;
 
 const NO_SHARDS: &ShardSet = &ShardSet::new();
 

@@ -62,20 +62,8 @@ pub struct ConnectionSettings {
     pub name_style: SettingNameStyle,
 }
 
-impl From<&str> for ConnectionSettings {
-    fn from(url: &str) -> Self {
-        ConnectionSettings::new(url)
-    }
-}
-
-impl From<String> for ConnectionSettings {
-    fn from(url: String) -> Self {
-        ConnectionSettings::new(url)
-    }
-}
-
-impl From<&String> for ConnectionSettings {
-    fn from(url: &String) -> Self {
+impl<T: Into<String>> From<T> for ConnectionSettings {
+    fn from(url: T) -> Self {
         ConnectionSettings::new(url)
     }
 }

@@ -6,16 +6,6 @@ use rsc_protocol::pluralize;
 
 use super::query::ServerInfo;
 use crate::cli::maintenance::abbreviate_list;
-use crate::config::RedisMode;
-
-/// Returns the value of `redis.mode`.
-pub(super) fn mode_name(mode: RedisMode) -> &'static str {
-    match mode {
-        RedisMode::Standalone => "standalone",
-        RedisMode::Cluster => "cluster",
-        RedisMode::Sentinel => "sentinel",
-    }
-}
 
 pub(super) fn addresses<'s>(servers: impl IntoIterator<Item = &'s ServerInfo>) -> String {
     abbreviate_list(&servers.into_iter().map(|server| server.address().to_owned()).collect::<Vec<_>>())

@@ -31,7 +31,7 @@ use rsc_store::{HealthCheck, NodeRole, RedisNode, StoreError};
 use super::RedisContext;
 use crate::cli::args::StoreArguments;
 use crate::config::{LoadedConfig, RedisMode};
-use format::{addresses, count, mode_name};
+use format::{addresses, count};
 use query::{FailureBudget, ServerInfo};
 use report::Report;
 
@@ -55,7 +55,7 @@ pub(crate) fn run(loaded: LoadedConfig, arguments: &DoctorArguments) -> anyhow::
         match arguments.output {
             Output::Text => stdio::print(&report.text())?,
             Output::Json => {
-                let document = report.json(mode_name(redis.config.redis.mode), redis.keys.prefix());
+                let document = report.json(redis.config.redis.mode.name(), redis.keys.prefix());
                 stdio::print_document(&format!("{document:#}\n"))?
             }
         };

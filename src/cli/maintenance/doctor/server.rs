@@ -2,7 +2,7 @@
 
 use rsc_store::{NodeRole, REQUIRED_COMMANDS, RedisNode, StoreError};
 
-use super::format::{addresses, grouped, mode_name};
+use super::format::{addresses, grouped};
 use super::query::{Info, ServerInfo, missing_commands, rejection_reason, text};
 use super::report::Report;
 use crate::cli::maintenance::RedisContext;
@@ -49,7 +49,7 @@ pub(super) async fn check_configured_modes(redis: &RedisContext, report: &mut Re
             continue;
         };
         let info = text(&reply).map(|text| Info::parse(&text)).unwrap_or_default();
-        if let Some(found) = info.mode().filter(|found| *found != mode_name(configured)) {
+        if let Some(found) = info.mode().filter(|found| *found != configured.name()) {
             mismatch = true;
             report_wrong_mode(&node.address, configured, found, report);
         }
@@ -61,7 +61,7 @@ fn report_wrong_mode(address: &str, configured: RedisMode, found: &str, report: 
     report.error(
         "mode",
         address,
-        format!("redis.mode is {}, but this server runs as {found}", mode_name(configured)),
+        format!("redis.mode is {}, but this server runs as {found}", configured.name()),
         format!("set redis.mode to {found}, or correct redis.urls"),
     );
 }

@@ -16,7 +16,7 @@ use rsc_protocol::pluralize;
 use rsc_protocol::search::{KeyMessage, MessageRef, MessageState, SearchResponse};
 use serde_json::json;
 
-use super::tail::{BUFFER_BYTES, PAGE_SIZE, format_without_epoch, memory_size, time_of};
+use super::tail::{BUFFER_BYTES, PAGE_SIZE, format_without_epoch, time_of};
 use crate::admin::api::client::{Client, monitoring_path};
 use crate::admin::error::CommandResult;
 use crate::admin::output::format::{escaped, wire_name};
@@ -100,7 +100,7 @@ impl KeySearch<'_> {
             wanted = wanted.saturating_sub(messages.len());
             if let Some(oldest) = messages.last().map(KeyMessage::location) {
                 let has_room = bytes < BUFFER_BYTES;
-                bytes += messages.iter().map(|row| memory_size(&row.message)).sum::<usize>();
+                bytes += messages.iter().map(|row| row.message.memory_size()).sum::<usize>();
                 let length = messages.len();
                 pages.push(if has_room {
                     Page::Kept(messages)

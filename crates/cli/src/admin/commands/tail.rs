@@ -33,8 +33,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub(super) const PAGE_SIZE: usize = 500;
 /// The memory for the unprinted messages of all shards.
 pub(super) const BUFFER_BYTES: usize = 32 << 20;
-/// The memory that a field takes besides its name and value.
-const FIELD_OVERHEAD_BYTES: usize = 128;
 
 /// Print a stream's messages without consuming them.
 ///
@@ -161,7 +159,7 @@ impl Reader {
     fn store(&mut self, page: MessagesResponse, range: IdRange, required: usize, max_bytes: usize) {
         let mut bytes = 0;
         for (index, message) in page.messages.into_iter().enumerate() {
-            bytes += memory_size(&message);
+            bytes += message.memory_size();
             if index >= required && bytes > max_bytes {
                 self.limit = index.max(1);
                 return self.resume_at(message.id.to_string(), range);
@@ -347,11 +345,6 @@ impl Tail<'_> {
 
 pub(super) fn time_of(id: EntryId) -> Timestamp {
     Timestamp::from_millis(i64::try_from(id.milliseconds).unwrap_or(i64::MAX))
-}
-
-/// Estimates the memory that a message takes, in bytes.
-pub(super) fn memory_size(message: &Message) -> usize {
-    message.fields.iter().map(|(name, value)| name.0.len() + value.0.len() + FIELD_OVERHEAD_BYTES).sum()
 }
 
 /// Returns whether `text` is a JSON object or array, whose brackets show where it ends.

@@ -95,11 +95,6 @@ pub(super) async fn wait_until_usable(member: &Member) {
     }
 }
 
-/// Returns the reason for staying out until [`wait_until_usable`] has a result.
-pub(crate) fn unchecked() -> RedisClientError {
-    ErrorDetail::other("the stream has not been found in Redis yet").unavailable()
-}
-
 impl Obstacle {
     fn unusable(failure: CommandError) -> Self {
         Obstacle { summary: "cannot use Redis; staying out of the group", error: failure.into_error() }

@@ -24,8 +24,6 @@ const MAX_READ_BYTES: usize = 1 << 20;
 /// Merging needs one read of every shard. With more shards than this, the reads are smaller.
 const MAX_FULL_READS: usize = 16;
 const MAX_PAGE_BYTES: usize = 4 << 20;
-/// The memory that a field takes besides its name and value.
-const FIELD_OVERHEAD_BYTES: usize = 128;
 
 pub(super) struct StepResult {
     pub(super) messages: Vec<KeyMessage>,
@@ -166,7 +164,7 @@ impl<'a> Step<'a> {
                 None => self.restore_from_dead_letter(position).await?,
             };
             if let Some(row) = row {
-                self.page_bytes += size_of(&row.message);
+                self.page_bytes += row.message.memory_size();
                 if self.page_bytes > MAX_PAGE_BYTES && !self.page.is_empty() {
                     return Ok(Stop::At(position));
                 }
@@ -271,8 +269,4 @@ impl<'a> Step<'a> {
             message,
         }
     }
-}
-
-fn size_of(message: &Message) -> usize {
-    message.fields.iter().map(|(name, value)| name.0.len() + value.0.len() + FIELD_OVERHEAD_BYTES).sum()
 }
