@@ -26,26 +26,6 @@ impl fmt::Display for Violation {
     }
 }
 
-/// The ids that [`Group::validate`] and [`validate_transition`] can report.
-pub const INVARIANTS: &[&str] = &[
-    "one-holder",
-    "legal-target",
-    "balanced-target",
-    "epoch-order",
-    "grant-not-from-the-future",
-    "terminal-holds-nothing",
-    "drain-clock",
-    "one-migration",
-    "drained-or-read",
-    "accepted-not-superseded",
-    "version-monotonic",
-    "epoch-monotonic",
-    "lease-monotonic",
-    "fencing-monotonic",
-    "hold-blocks-grant",
-    "observable-moves-version",
-];
-
 /// Validates consecutive writes of one group incrementally. Replace it after reloading the group.
 #[derive(Debug, Default)]
 pub struct Validator {

@@ -98,7 +98,7 @@ pub use engine::lifecycle;
 pub use engine::long_poll::{LongPolls, ParkedHeartbeat};
 pub use engine::response::response_without_group;
 pub use engine::{decide, decide_with_long_polls};
-pub use invariants::{INVARIANTS, Validator, Violation, validate_transition};
+pub use invariants::{Validator, Violation, validate_transition};
 pub use model::controls::{CURSOR_MOVE_WINDOW_MS, ControlChange};
 pub use model::group::{
     ASSUMED_ROUTING_CACHE_TTL_MS, Correction, CorrectionInitiator, CorrectionParty, Group, Hold, HoldCause,

@@ -37,11 +37,6 @@ impl Query {
         }
     }
 
-    #[cfg(test)]
-    fn parse(text: &str, known: &[&'static str]) -> Result<Self, ApiError> {
-        Query::read(text, known, false)
-    }
-
     /// If `is_secret` is set, errors do not echo the input.
     fn read(text: &str, known: &[&'static str], is_secret: bool) -> Result<Self, ApiError> {
         let mut parameters = BTreeMap::new();
@@ -118,9 +113,13 @@ pub(crate) fn invalid_parameter(name: &str, text: &str, expected: &str) -> ApiEr
 mod tests {
     use super::*;
 
+    fn parse(text: &str, known: &[&'static str]) -> Result<Query, ApiError> {
+        Query::read(text, known, false)
+    }
+
     #[test]
     fn rejects_unknown_and_duplicate_parameters() {
-        let query = Query::parse("from=%28&limit=5", &["from", "limit", "to"]).unwrap();
+        let query = parse("from=%28&limit=5", &["from", "limit", "to"]).unwrap();
         assert_eq!((query.get("from"), query.get("to"), query.limit().unwrap()), (Some("("), None, 5));
         for (text, expected) in [
             ("x=1", "unknown query parameter \"x\": this route takes from, limit"),
@@ -129,18 +128,18 @@ mod tests {
             ("&=", "unknown query parameter \"\""),
             ("%FF=1", "unknown query parameter"),
         ] {
-            let error = Query::parse(text, &["from", "limit"]).unwrap_err().to_string();
+            let error = parse(text, &["from", "limit"]).unwrap_err().to_string();
             assert!(error.contains(expected), "{text}: {error}");
         }
-        let error = Query::parse("x", &[]).unwrap_err().to_string();
+        let error = parse("x", &[]).unwrap_err().to_string();
         assert!(error.contains("this route takes none"), "{error}");
-        let long = Query::parse(&"x".repeat(9000), &[]).unwrap_err().to_string();
+        let long = parse(&"x".repeat(9000), &[]).unwrap_err().to_string();
         assert!(long.len() < 300, "{long}");
     }
 
     #[test]
     fn validates_limit() {
-        let limit = |text: &str| Query::parse(text, &["limit"]).unwrap().limit().ok();
+        let limit = |text: &str| parse(text, &["limit"]).unwrap().limit().ok();
         assert_eq!((limit(""), limit("limit=1"), limit("limit=1000")), (Some(100), Some(1), Some(1000)));
         for text in ["", "0", "1001", "-1", "+5", "5.0", "1e2", " 5", "05", "all", "99999999999999999999999"]
         {

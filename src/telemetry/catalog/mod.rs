@@ -1,10 +1,7 @@
-//! The definition of every metric: name, type, labels and help text.
+//! The definition of the server's metrics: name, type, labels and help text.
 //!
-//! `docs/reference/metrics.md` is generated from this file. Tests check that the page is current and that
-//! the workspace emits exactly these metrics.
-
-#[cfg(test)]
-mod tests;
+//! `docs/reference/metrics.md` is generated from this file and the client's metrics in `tests.rs`. Tests
+//! check that the page is current and that the workspace emits exactly these metrics.
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Kind {
@@ -265,53 +262,5 @@ const STORE: &[Metric] = define! {
     Counter rsc_redis_connect_total(outcome) "Connection attempts: `connected`, `failed`.";
 };
 
-/// Emitted by the client library through the application's recorder; only documented here.
 #[cfg(test)]
-const CLIENT: &[Metric] = define! {
-    Gauge rsc_client_command_missing(role, member)
-        "1 while a `consumer` or `producer` does nothing because Redis denies or lacks a required \
-         command. A producer has no `member`.";
-    Gauge rsc_client_lease_remaining_seconds(member)
-        "Time the member may keep reading without another heartbeat response.";
-    Gauge rsc_client_heartbeat_age_seconds(member)
-        "Time since the last accepted heartbeat was sent.";
-    Gauge rsc_client_shards(member, state) "Shards by state: `owned`, `draining`.";
-    Counter rsc_client_heartbeat_failures_total(member) "Heartbeats that failed or were rejected.";
-    Counter rsc_client_messages_read_total() "New messages read.";
-    Counter rsc_client_read_failures_total() "Failed reads.";
-    Counter rsc_client_late_reads_total()
-        "Times messages were reclaimed after a former owner's late read or a lost reply.";
-    Counter rsc_client_messages_claimed_total(from)
-        "Pending messages claimed from `others` or `self`.";
-    Counter rsc_client_redeliveries_total() "Deliveries of messages that had been delivered before.";
-    Gauge rsc_client_retrying_seconds(member)
-        "Time since the first failure of the message that has blocked its key the longest.";
-    Gauge rsc_client_buffered_bytes(member)
-        "Memory used by messages that are read ahead or being processed.";
-    Gauge rsc_client_parked_messages(member)
-        "Messages that wait in Redis for their turn, mostly behind a blocked key.";
-    Counter rsc_client_messages_handled_total(outcome)
-        "Handler results: `done`, `failed`, `panicked`, `undecodable`, `timed_out`, `cancelled`.";
-    Histogram rsc_client_handler_seconds() "Duration of a handler call.";
-    Counter rsc_client_acks_expired_total()
-        "Handled messages whose acknowledgement was skipped or confirmed late because the lease \
-         expired.";
-    Counter rsc_client_dead_letters_total() "Messages dead-lettered.";
-    Counter rsc_client_messages_deleted_total()
-        "Pending messages deleted from the stream before they were handled.";
-    Counter rsc_client_producer_published_total() "Messages accepted by Redis.";
-    Counter rsc_client_producer_without_receipt_total()
-        "Messages published without a receipt, whose outcome a lost reply would have left unknown.";
-    Counter rsc_client_producer_lost_replies_total()
-        "Batches whose reply was lost, so that the producer had to ask for their receipt.";
-    Counter rsc_client_producer_failed_total(reason)
-        "Failed publishes: `routing_expired`, `routing_rejected`, `no_shards`, `stale_route`, \
-         `out_of_memory`, `too_large`, `invalid_data`, `no_fields`, `reserved_field`, `rejected`, \
-         `unavailable`, `closed`, `unknown` (may have succeeded).";
-    Histogram rsc_client_producer_publish_seconds()
-        "Latency of a successful publish. Each message of a batch reports the batch's latency.";
-    Counter rsc_client_producer_refresh_total(outcome) "Routing requests: `done`, `failed`.";
-    Gauge rsc_client_producer_routing_age_seconds() "Time since the current routing was requested.";
-    Gauge rsc_client_producer_routing_valid_seconds()
-        "Time until the routing expires and publishing fails.";
-};
+mod tests;

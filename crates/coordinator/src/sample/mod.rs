@@ -12,6 +12,8 @@ pub(crate) mod reports;
 pub(crate) mod retained;
 pub(crate) mod shard;
 pub(crate) mod stalls;
+#[cfg(test)]
+mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -143,40 +145,6 @@ impl SampledGroup {
             resizing_since: group.active_migration().map(|migration| migration.created_at),
             ordering: group.ordering.clone(),
         }
-    }
-
-    /// Returns a group in which `member` owns all shards.
-    #[cfg(test)]
-    pub(crate) fn owned_by(member: &str, shard_count: u32) -> Self {
-        SampledGroup {
-            revision: StoreRevision(1),
-            created_at: Timestamp::default(),
-            read_set: ShardSet::from(0..shard_count),
-            known: ShardSet::from(0..shard_count),
-            paused: ShardSet::new(),
-            seek: None,
-            rebalance_timeout: Duration::from_secs(60),
-            longest_job: Duration::from_secs(300),
-            has_members: true,
-            owners: (0..shard_count).map(|shard| (shard, member.into())).collect(),
-            instances: BTreeMap::new(),
-            revoked: ShardSet::new(),
-            removed: ShardSet::new(),
-            resizing_since: None,
-            ordering: KeyOrder::starting_at(rsc_protocol::ordering::ShardLayout::initial(shard_count)),
-        }
-    }
-
-    /// Makes `member` the owner of `shard`.
-    #[cfg(test)]
-    pub(crate) fn assign(&mut self, shard: u32, member: &str) {
-        self.owners.insert(shard, member.into());
-    }
-
-    /// Returns the group after all of its members have gone.
-    #[cfg(test)]
-    pub(crate) fn without_members(self) -> Self {
-        SampledGroup { has_members: false, owners: BTreeMap::new(), ..self }
     }
 
     /// Returns whether a seek, a scale-in or a wait for key order is in progress.

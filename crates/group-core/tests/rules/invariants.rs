@@ -5,14 +5,33 @@ use std::collections::BTreeSet;
 use crate::support::streams::Stream;
 use crate::support::*;
 use rsc_group_core::{
-    Grant, Group, Hold, HoldCause, INVARIANTS, Migration, Superseded, Validator, Write, WriteKind,
-    validate_transition,
+    Grant, Group, Hold, HoldCause, Migration, Superseded, Validator, Write, WriteKind, validate_transition,
 };
 use rsc_protocol::StoreRevision;
 use rsc_protocol::admin::MemberState;
 use rsc_protocol::resize::MigrationState;
 
 const DOCUMENT: &str = include_str!("../../../../docs/internals/invariants.md");
+
+/// The ids that [`Group::validate`] and [`validate_transition`] can report.
+const INVARIANTS: &[&str] = &[
+    "one-holder",
+    "legal-target",
+    "balanced-target",
+    "epoch-order",
+    "grant-not-from-the-future",
+    "terminal-holds-nothing",
+    "drain-clock",
+    "one-migration",
+    "drained-or-read",
+    "accepted-not-superseded",
+    "version-monotonic",
+    "epoch-monotonic",
+    "lease-monotonic",
+    "fencing-monotonic",
+    "hold-blocks-grant",
+    "observable-moves-version",
+];
 
 /// Id and last column of each row of the document's table.
 fn rows() -> Vec<(&'static str, &'static str)> {
