@@ -283,6 +283,7 @@ impl Calls {
             Some(OverdueMessage {
                 group_hash: settings.group_hash,
                 shard: sessions.by_shard_id(attempt.taken.shard())?.state.index,
+                id: attempt.id(),
                 key: attempt.taken.slot.entry.key().map(Arc::from),
                 order: settings.order,
                 is_prime_suspect: attempt.call.has_prime_suspect,

@@ -26,6 +26,7 @@ pub(crate) struct OverdueKeys {
     /// They wait in every shard, because a resize can move a key.
     keys: BTreeSet<Arc<[u8]>>,
     key_hashes: HashSet<u32>,
+    ids: BTreeSet<EntryId>,
     shards: BTreeMap<u32, OverdueInShard>,
 }
 
@@ -41,7 +42,8 @@ pub(super) enum OverdueInShard {
 }
 
 impl OverdueKeys {
-    pub(crate) fn add(&mut self, shard: u32, key: Option<&Arc<[u8]>>, order: Order) {
+    pub(crate) fn add(&mut self, shard: u32, id: EntryId, key: Option<&Arc<[u8]>>, order: Order) {
+        self.ids.insert(id);
         self.keys.extend(key.cloned());
         self.key_hashes.extend(key.map(|key| key_hash(key)));
         let is_in_shard_order = key.is_none() || order == Order::Shard;
@@ -53,6 +55,11 @@ impl OverdueKeys {
     /// Returns the keys that `earlier` lacks.
     pub(crate) fn added_since(&self, earlier: &OverdueKeys) -> Vec<Arc<[u8]>> {
         self.keys.difference(&earlier.keys).cloned().collect()
+    }
+
+    /// Returns whether a message with this ID is in an overdue call, although its session may have let go of it.
+    pub(super) fn contains(&self, id: EntryId) -> bool {
+        self.ids.contains(&id)
     }
 
     pub(super) fn in_shard(&self, shard: u32) -> OverdueInShard {

@@ -337,8 +337,7 @@ impl Shard {
     /// Returns the oldest skipped messages that are neither in flight, parked nor running, and that probably
     /// fit into `max_bytes`. They may not be pending.
     pub(crate) fn unclaimed_skips(&self, max_bytes: usize) -> Vec<EntryId> {
-        let ids = self.buffer.skip_requests().keys().copied();
-        let unclaimed = ids.filter(|id| self.may_claim(*id) && self.buffer.queue_of_skipped(*id).is_none());
+        let unclaimed = self.buffer.skipped_elsewhere().filter(|id| self.may_claim(*id));
         unclaimed.take((max_bytes / self.message_size).max(1)).collect()
     }
 

@@ -87,7 +87,7 @@ enum State {
     TakingOver(Takeover),
     PollingRecords,
     /// The next two precede the claim of the messages that are no longer retained.
-    ReadingSkips,
+    ReadingRequests,
     LookingUpEnded,
     AwaitingMemory {
         load: Load,
@@ -292,7 +292,7 @@ impl Reader {
         // These need no room to read, because the messages that fill the buffer may be waiting for them.
         if self.has_taken_over && self.retained.ended().next().is_some() {
             // A message that was skipped while it was retained must not get another attempt.
-            return self.send(context, Request::ReadRequests { ended: Vec::new() }, State::ReadingSkips);
+            return self.send(context, Request::ReadRequests { ended: Vec::new() }, State::ReadingRequests);
         }
         if self.has_taken_over && self.retained.next_poll().is_some_and(|due| context.has_reached(due)) {
             if fence::may_raise_count(context) {
@@ -426,7 +426,7 @@ impl Reader {
                 context.session.read_at = context.now;
                 self.retained.on_polled(context, records);
             }
-            (State::ReadingSkips, Ok(Reply::Requests(requests))) => {
+            (State::ReadingRequests, Ok(Reply::Requests(requests))) => {
                 skipper::apply_skips(context, &requests);
                 // The scan has yet to reach the others, and claims them in their order.
                 let ended = self.retained.ended().filter(|id| *id <= self.known_up_to).collect();

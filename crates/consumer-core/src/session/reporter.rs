@@ -1,6 +1,6 @@
 //! Reports a shard's blocked keys, and follows the requests of operators (protocol: "Blocked keys").
 //!
-//! Both go through the shard's fence, so they need no coordinator and survive a handoff. A shard
+//! Both go through the shard's mailbox, so they need no coordinator and survive a handoff. A shard
 //! without unfinished messages sends nothing.
 
 use std::collections::{BTreeMap, BTreeSet};

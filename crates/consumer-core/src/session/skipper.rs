@@ -33,18 +33,32 @@ pub(super) struct Skipper {
     state: State,
     /// The origin of the batch in progress.
     source: Source,
-    backoff: Backoff,
-    message_overdraft: Overdraft,
-    backlog_overdraft: Overdraft,
+    messages: Pace,
+    backlogs: Pace,
     /// The last message of each backlog that has left the buffer for the list of acknowledgements.
     last_skipped: BTreeMap<Vec<u8>, EntryId>,
+}
+
+/// How fast one kind of skip may go on. A full Redis that refuses one kind must not stop the other.
+#[derive(Debug)]
+struct Pace {
+    overdraft: Overdraft,
+    backoff: Backoff,
+    /// The end of the wait after a failure.
+    resume_at: Duration,
+}
+
+impl Pace {
+    fn new() -> Self {
+        let backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
+        Pace { overdraft: Overdraft::default(), backoff, resume_at: Duration::ZERO }
+    }
 }
 
 /// The step that the skipper is in. A batch stays in the buffer until its dead letters are stored.
 #[derive(Debug)]
 enum State {
     Idle,
-    BackingOff { until: Duration },
     LookingUp(Vec<EntryId>),
     Claiming(Vec<EntryId>, Claim),
     Writing(DeadLetterWrite),
@@ -65,16 +79,15 @@ impl Skipper {
         Skipper {
             state: State::Idle,
             source: Source::Backlog,
-            backoff: Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF),
-            message_overdraft: Overdraft::default(),
-            backlog_overdraft: Overdraft::default(),
+            messages: Pace::new(),
+            backlogs: Pace::new(),
             last_skipped: BTreeMap::new(),
         }
     }
 
     /// Returns whether no dead letter may be on its way.
     pub(super) fn is_idle(&self) -> bool {
-        matches!(self.state, State::Idle | State::BackingOff { .. })
+        matches!(self.state, State::Idle)
     }
 
     /// Returns whether the reader has to wait, because it could claim a message of the batch in progress.
@@ -84,11 +97,6 @@ impl Skipper {
 
     /// Discards the messages that are ready for that, and starts on the next dead letters.
     pub(super) fn advance(&mut self, context: &mut Context<'_>) {
-        if let State::BackingOff { until } = self.state
-            && context.has_reached(until)
-        {
-            self.state = State::Idle;
-        }
         if !context.has_lease() {
             return;
         }
@@ -97,17 +105,17 @@ impl Skipper {
             let entries: Vec<_> = slots.into_iter().map(|slot| slot.entry).collect();
             self.finish_backlog(context, &entries);
         }
-        if !matches!(self.state, State::Idle) {
+        if !self.is_idle() {
             return;
         }
-        let buffer = &context.shard().buffer;
-        let messages = buffer.next_skipped(MAX_BATCH_BYTES);
-        if !messages.is_empty() {
+        let messages = context.shard().buffer.next_skipped(MAX_BATCH_BYTES);
+        if !messages.is_empty() && context.has_reached(self.messages.resume_at) {
             let ids = messages.iter().map(|(id, _)| *id).collect();
             self.source = Source::Buffered;
             self.state = State::Claiming(ids, Claim::start(context, Task::Skipper, messages));
-        } else if let Some((slots, Disposal::DeadLetter { requester })) =
-            buffer.next_of_backlog(|disposal| !is_discard(disposal), MAX_BATCH_BYTES)
+        } else if context.has_reached(self.backlogs.resume_at)
+            && let Some((slots, Disposal::DeadLetter { requester })) =
+                context.shard().buffer.next_of_backlog(|disposal| !is_discard(disposal), MAX_BATCH_BYTES)
         {
             let letters = slots.iter().map(|slot| to_dead_letter(slot, &requester)).collect();
             self.source = Source::Backlog;
@@ -117,7 +125,7 @@ impl Skipper {
 
     /// Starts on the skipped messages that the buffer lacks. The reader must not be loading any.
     pub(super) fn start_unclaimed(&mut self, context: &mut Context<'_>) {
-        if !matches!(self.state, State::Idle) || !context.has_lease() {
+        if !self.is_idle() || !context.has_lease() || !context.has_reached(self.messages.resume_at) {
             return;
         }
         let ids = context.shard().unclaimed_skips(MAX_BATCH_BYTES);
@@ -182,14 +190,10 @@ impl Skipper {
     }
 
     fn on_write_answer(&mut self, context: &mut Context<'_>, mut write: DeadLetterWrite, answer: Answer) {
-        let overdraft = match self.source {
-            Source::Backlog => &mut self.backlog_overdraft,
-            Source::Buffered | Source::Unclaimed => &mut self.message_overdraft,
-        };
-        match write.on_answer(context, answer, overdraft) {
+        match write.on_answer(context, answer, &mut self.pace().overdraft) {
             WriteProgress::Waiting => self.state = State::Writing(write),
             WriteProgress::Stored => {
-                self.backoff.reset();
+                self.pace().backoff.reset();
                 match self.source {
                     Source::Backlog => self.finish_backlog(context, &write.entries()),
                     Source::Buffered | Source::Unclaimed => finish_messages(context, &write.entries()),
@@ -202,10 +206,19 @@ impl Skipper {
     }
 
     fn back_off(&mut self, context: &mut Context<'_>, work: Work, failure: RequestError) {
-        if self.backoff.retries() == 0 {
+        let pace = self.pace();
+        if pace.backoff.retries() == 0 {
             context.report_failure(work, failure, false);
         }
-        self.state = State::BackingOff { until: context.now + self.backoff.next_delay() };
+        pace.resume_at = context.now + pace.backoff.next_delay();
+    }
+
+    /// Returns the pace of the batch in progress.
+    fn pace(&mut self) -> &mut Pace {
+        match self.source {
+            Source::Backlog => &mut self.backlogs,
+            Source::Buffered | Source::Unclaimed => &mut self.messages,
+        }
     }
 
     /// Has consecutive messages of one key acknowledged.
@@ -229,10 +242,10 @@ impl Skipper {
         let keys: BTreeSet<&Vec<u8>> = backlog_requests(requests).map(|request| &request.key).collect();
         self.last_skipped.retain(|key, _| keys.contains(key));
         if keys.is_empty() {
-            self.backlog_overdraft = Overdraft::default();
+            self.backlogs.overdraft = Overdraft::default();
         }
         if message_requests(requests).next().is_none() {
-            self.message_overdraft = Overdraft::default();
+            self.messages.overdraft = Overdraft::default();
         }
     }
 }

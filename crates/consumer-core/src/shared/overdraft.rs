@@ -1,4 +1,4 @@
-//! Limits the dead letters that are stored in a full Redis (protocol: "Dead letters").
+//! Limits the dead letters that are stored in a full Redis (protocol: "Retries").
 
 /// This releases the key behind a bad message, but cannot copy a whole backlog.
 const MAX_OVERDRAFT_BYTES: u64 = 4 << 20;

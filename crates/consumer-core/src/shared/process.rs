@@ -10,6 +10,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use rsc_protocol::monitoring::EntryId;
+
 use super::evidence::Evidence;
 use crate::interface::action::Action;
 use crate::model::ids::{CallId, ConsumerId, SessionId};
@@ -25,6 +27,7 @@ pub(crate) struct OverdueMessage {
     /// See [`Settings::group_hash`](crate::Settings::group_hash).
     pub(crate) group_hash: u64,
     pub(crate) shard: u32,
+    pub(crate) id: EntryId,
     pub(crate) key: Option<Arc<[u8]>>,
     pub(crate) order: Order,
     pub(crate) is_prime_suspect: bool,
@@ -101,7 +104,7 @@ impl Process {
     pub(crate) fn overdue_keys(&self, group_hash: u64) -> OverdueKeys {
         let mut keys = OverdueKeys::default();
         for message in self.overdue.values().flatten().filter(|message| message.group_hash == group_hash) {
-            keys.add(message.shard, message.key.as_ref(), message.order);
+            keys.add(message.shard, message.id, message.key.as_ref(), message.order);
         }
         keys
     }

@@ -172,6 +172,21 @@ fn skip_waits_for_a_running_call_and_keeps_no_copy_if_that_succeeds() {
 }
 
 #[test]
+fn skip_waits_for_an_overdue_call_of_an_earlier_session() {
+    let mut world = World::default();
+    let former = world.start("a");
+    let overdue = world.time_out(former);
+    world.handle(former, Event::CancellationDelivered(overdue.call));
+    let next = world.start("a");
+    world.skip(next, 1);
+    assert!(world.consumers[&next].dead_letters.is_empty());
+
+    world.end(former, overdue, &Outcome::Handled);
+    world.wait(next, 2 * SECOND);
+    assert_eq!(world.consumers[&next].dead_letters, [[1]]);
+}
+
+#[test]
 fn message_is_skipped_although_the_reader_cannot_reach_it() {
     let row = |number| PendingEntry { id: id(number), consumer: "old:waiting".to_owned(), idle: 0, count: 0 };
     let pending = (1..=1_000).map(row).collect();

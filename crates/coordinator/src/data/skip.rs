@@ -197,16 +197,16 @@ impl Skip {
     ) -> Result<()> {
         let mut pending: BTreeSet<MessageRef> = messages.iter().map(reference_to).collect();
         let mut progress_at = Instant::now();
-        while pending.iter().any(|message| being_read.contains(message.shard_index))
-            && progress_at.elapsed() < MAX_WAIT
-            && !self.data.must_stop(self.deadline)
-        {
+        while pending.iter().any(|message| being_read.contains(message.shard_index)) {
             tokio::time::sleep(POLL_INTERVAL).await;
             let still_pending = self.still_pending(&pending).await?;
             if still_pending.len() < pending.len() {
                 progress_at = Instant::now();
             }
             pending = still_pending;
+            if progress_at.elapsed() >= MAX_WAIT || self.data.must_stop(self.deadline) {
+                break;
+            }
         }
         if pending.len() == messages.len() {
             return Ok(());

@@ -123,13 +123,13 @@ impl Buffer {
         self.skipped_in.get(&id).copied().filter(|queue_id| self.find(*queue_id, id).is_some())
     }
 
-    /// Returns the oldest messages that are skipped singly and are not handed out, with their attempts.
+    /// Returns the oldest messages that are skipped singly and are in no call, with their attempts.
     ///
     /// Only a single one can exceed `max_bytes`.
     pub(crate) fn next_skipped(&self, max_bytes: usize) -> Vec<(EntryId, Attempts)> {
         let mut batch = Vec::new();
         let mut bytes = 0;
-        for (id, queue_id) in &self.skipped_in {
+        for (id, queue_id) in self.skipped_in.iter().filter(|(id, _)| !self.gate.overdue.contains(**id)) {
             let (size, attempts) = match self.find(*queue_id, *id) {
                 Some(Buffered::Loaded(slot)) => (slot.entry.size, slot.attempts),
                 Some(Buffered::Parked(parked)) => (parked.size(), parked.attempts()),
@@ -142,6 +142,12 @@ impl Buffer {
             batch.push((*id, attempts));
         }
         batch
+    }
+
+    /// Returns the messages to skip singly that are neither in the buffer nor in an overdue call.
+    pub(in crate::schedule) fn skipped_elsewhere(&self) -> impl Iterator<Item = EntryId> {
+        let ids = self.gate.skip_requests.keys().copied();
+        ids.filter(|id| self.queue_of_skipped(*id).is_none() && !self.gate.overdue.contains(*id))
     }
 
     /// Returns the last error of a message that is skipped singly.

@@ -300,7 +300,7 @@ fn message_that_is_pending_again_passes_those_that_a_lower_watermark_holds() {
 fn overdue_call_stops_what_its_delivery_would() {
     let call = |shard, key: Option<&[u8]>| {
         let mut overdue = OverdueKeys::default();
-        overdue.add(shard, key.map(Arc::from).as_ref(), Order::Key);
+        overdue.add(shard, EntryId::MIN, key.map(Arc::from).as_ref(), Order::Key);
         Arc::new(overdue)
     };
     // The messages of the shard 0, the overdue call, those that start beside it, and those that are reported.
