@@ -381,7 +381,7 @@ impl Calls {
                 report(step, sessions, first, Notice::OverdueCall(Arc::clone(&first.taken.slot.entry)));
                 // The call may never end, and a healthy message can be a prime suspect too.
                 if let Some(session) = sessions.by_shard_id_mut(first.taken.shard()) {
-                    session.context(step).update_shard(|shard| shard.release_turn(first.id()));
+                    session.context(step).update_shard(|shard| shard.stop_waiting_for_suspect(first.id()));
                 }
             }
         }

@@ -82,7 +82,7 @@ pub(super) struct Gate {
     pub(super) skip_requests: BTreeMap<EntryId, String>,
     /// The [prime suspect](super::slot::Slot::is_prime_suspect) that has the process's turn, if it is in this
     /// shard.
-    pub(super) suspect_with_turn: Option<EntryId>,
+    pub(super) admitted_suspect: Option<EntryId>,
     pub(super) order: Order,
 }
 

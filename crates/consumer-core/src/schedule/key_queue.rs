@@ -249,7 +249,7 @@ impl KeyQueue {
             return NextStep::Nothing;
         }
         let lacks_turn =
-            |first: &Slot| first.is_prime_suspect() && gate.suspect_with_turn != Some(first.entry.position);
+            |first: &Slot| first.is_prime_suspect() && gate.admitted_suspect != Some(first.entry.position);
         if self.slots.front().is_some_and(lacks_turn) && !mutant!(PrimeSuspectsRunTogether) {
             // The turn can be far away, and other retries need the memory.
             self.park_all(ledger);

@@ -13,7 +13,7 @@ use super::gate::{Gate, OverdueKeys};
 use super::key_queue::Settlement;
 use super::lane::{Lane, PerLane};
 use super::retained_call::RetainedCall;
-use super::slot::{Pool, Slot};
+use super::slot::{Pool, Slot, StoredCount};
 use super::turns::Turns;
 use crate::model::entry::Entry;
 use crate::model::settings::{Order, Settings};
@@ -54,6 +54,8 @@ pub(crate) struct Shard {
     finished: Vec<EntryId>,
     /// All messages in `buffer`, including the parked ones, and in `finished`.
     pub(super) tracked_ids: HashSet<EntryId>,
+    /// Whether the shard has the process's turn for prime suspects.
+    has_suspect_turn: bool,
     /// The prime suspect whose attempt keeps the turn. It can outlive the buffer's messages.
     running_suspect: Option<EntryId>,
     /// The size of recent messages, in bytes. It rises immediately and falls gradually.
@@ -76,6 +78,7 @@ impl Shard {
             ended_retained_calls: Vec::new(),
             finished: Vec::new(),
             tracked_ids: HashSet::default(),
+            has_suspect_turn: false,
             running_suspect: None,
             message_size: INITIAL_MESSAGE_SIZE,
             expected_until: PerLane::default(),
@@ -220,7 +223,11 @@ impl Shard {
     /// Applies the result for a message from [`Self::take`].
     pub(super) fn settle(&mut self, queue_id: QueueId, settlement: Settlement, now: Duration) {
         self.progress.running -= 1;
-        self.release_turn(settlement.slot.entry.position);
+        let is_suspect = self.running_suspect.take_if(|id| *id == settlement.slot.entry.position).is_some();
+        // A suspect whose receiver was cancelled keeps its turn, because Redis has it as running.
+        if is_suspect && settlement.slot.stored_count != StoredCount::Started {
+            self.buffer.end_admission();
+        }
         self.progress.handled_at = now;
         if let Some(call) = self.retained_calls.get_mut(&queue_id) {
             call.settle(settlement.slot, settlement.disposition);
@@ -230,7 +237,7 @@ impl Shard {
     }
 
     /// Lets the next prime suspect start without waiting for the attempt of this message, if it has the turn.
-    pub(crate) fn release_turn(&mut self, id: EntryId) {
+    pub(crate) fn stop_waiting_for_suspect(&mut self, id: EntryId) {
         self.running_suspect.take_if(|running| *running == id);
     }
 
@@ -238,26 +245,27 @@ impl Shard {
     ///
     /// Returns whether the turn has moved, so that the shard which has it now may have something to do.
     pub(crate) fn follow_turns<T: Copy + Eq>(&mut self, turns: &mut Turns<T>, own: T) -> bool {
-        if self.buffer.has_turn() {
+        if self.has_suspect_turn {
             if self.running_suspect.is_some() || self.buffer.is_suspect_about_to_start() {
                 return false;
             }
-            self.buffer.end_turn();
+            self.has_suspect_turn = false;
+            self.buffer.end_admission();
             turns.leave(own);
-            if self.buffer.wants_turn() {
+            if self.buffer.has_waiting_suspect() {
                 turns.join(own);
             }
             return true;
         }
-        if !self.buffer.wants_turn() {
+        if !self.buffer.has_waiting_suspect() {
             return turns.leave(own);
         }
         turns.join(own);
-        let is_next = turns.current() == Some(own);
-        if is_next {
-            self.buffer.start_turn();
+        self.has_suspect_turn = turns.current() == Some(own);
+        if self.has_suspect_turn {
+            self.buffer.admit_next_suspect();
         }
-        is_next
+        self.has_suspect_turn
     }
 
     /// Notes that a call of `lane` has ended, and that Redis may have the lane's next messages.

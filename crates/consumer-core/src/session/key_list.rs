@@ -138,7 +138,9 @@ impl KeyList {
         update
     }
 
-    /// Adds a page to `update` unless Redis has it already, and returns the bytes that it has added.
+    /// Adds a page to `update` unless Redis has it already, and returns its size.
+    ///
+    /// A page counts even if it turns out to be unchanged, which limits the time that a round takes.
     fn add_page(
         &mut self,
         update: &mut ListUpdate,
@@ -165,7 +167,7 @@ impl KeyList {
                 update.repeated.push(number);
                 stored_json.to_owned()
             }
-            None => return 0,
+            None => return stored_json.len(),
         };
         let bytes = json.len();
         update.encoded.push((number, json));

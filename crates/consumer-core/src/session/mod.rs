@@ -509,7 +509,7 @@ impl Tasks {
 
 /// Lets the shard's prime suspects take turns with those of the whole process.
 fn follow_suspect_turns(context: &mut Context<'_>) {
-    if context.process.prime_suspects.current().is_none() && !context.shard().buffer.wants_turn() {
+    if context.process.prime_suspects.current().is_none() && !context.shard().buffer.has_waiting_suspect() {
         return;
     }
     let own = (context.consumer.id, context.session.id);

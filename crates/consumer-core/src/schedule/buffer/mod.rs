@@ -126,7 +126,7 @@ pub(crate) struct Buffer {
     timers: BTreeSet<Timer>,
     /// The queues whose first message is a prime suspect that waits for its turn, in the order of those.
     suspects: BTreeSet<(EntryId, QueueId)>,
-    /// The one of them that has last got the turn.
+    /// The prime suspect that has last got the turn.
     last_suspect: Option<(EntryId, QueueId)>,
     /// The queues whose messages are handed out.
     in_call: HashSet<QueueId>,
@@ -690,6 +690,7 @@ impl Buffer {
         *self = Buffer {
             lane_changes: std::mem::take(&mut self.lane_changes),
             is_paused: self.is_paused,
+            last_suspect: self.last_suspect,
             hasher: self.hasher.clone(),
             ..Buffer::new(std::mem::take(&mut self.gate), self.ledger.share, self.ledger.max_window)
         };

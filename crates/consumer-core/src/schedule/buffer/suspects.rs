@@ -7,38 +7,36 @@ use crate::schedule::key_state::Wait;
 
 impl Buffer {
     /// Returns whether a prime suspect would start if it had the turn.
-    pub(crate) fn wants_turn(&self) -> bool {
+    pub(crate) fn has_waiting_suspect(&self) -> bool {
         !self.is_paused && !self.suspects.is_empty()
     }
 
-    pub(in crate::schedule) fn has_turn(&self) -> bool {
-        self.gate.suspect_with_turn.is_some()
-    }
-
-    /// Gives the turn to the suspect after the last one. If the oldest always went first, a few that are
+    /// Lets the prime suspect after the last one start. If the oldest always went first, a few that are
     /// declined again and again could starve the others.
-    pub(in crate::schedule) fn start_turn(&mut self) {
+    pub(in crate::schedule) fn admit_next_suspect(&mut self) {
         let after_last = self.last_suspect.map_or(Bound::Unbounded, Bound::Excluded);
         let next = self.suspects.range((after_last, Bound::Unbounded)).next().or(self.suspects.first());
         let Some(&(id, queue_id)) = next else { return };
         self.last_suspect = Some((id, queue_id));
-        self.gate.suspect_with_turn = Some(id);
+        self.gate.admitted_suspect = Some(id);
         self.update_queue(queue_id, |queue, _, _| queue.unschedule());
     }
 
-    /// Returns whether the suspect that has the turn needs only its payload or a handler to start.
+    /// Returns whether the admitted prime suspect needs only its payload or a handler to start.
     pub(in crate::schedule) fn is_suspect_about_to_start(&self) -> bool {
-        let Some((id, queue_id)) = self.last_suspect.filter(|_| !self.is_paused) else { return false };
-        self.queues.get(&queue_id).is_some_and(|queue| {
+        let Some((id, queue_id)) = self.last_suspect else { return false };
+        let is_about_to_start = self.queues.get(&queue_id).is_some_and(|queue| {
             queue.first_id() == Some(id)
                 && matches!(queue.state().wait(), Some(Wait::Payload | Wait::Handler(_)))
-        })
+        });
+        is_about_to_start && self.gate.admitted_suspect == Some(id) && !self.is_paused
     }
 
-    /// Takes the turn away. A suspect that has not started waits for another.
-    pub(in crate::schedule) fn end_turn(&mut self) {
-        self.gate.suspect_with_turn = None;
-        if let Some((_, queue_id)) = self.last_suspect {
+    /// Has the admitted prime suspect wait for another turn before its next attempt.
+    pub(in crate::schedule) fn end_admission(&mut self) {
+        if self.gate.admitted_suspect.take().is_some()
+            && let Some((_, queue_id)) = self.last_suspect
+        {
             self.withdraw(queue_id);
             self.reschedule(queue_id);
         }

@@ -92,7 +92,7 @@ fn prime_suspect_that_ignores_its_timeout_neither_starves_nor_condemns_a_long_jo
 
 #[test]
 fn prime_suspects_that_are_declined_do_not_starve_another() {
-    let declined = |_, deliveries| if deliveries > 3 { End::Declined(MILLISECOND) } else { End::Success };
+    let declined = |_, deliveries| if deliveries > 3 { End::Declined(Duration::ZERO) } else { End::Success };
     let jobs = (0..3).map(|key| Message::healthy(key, 5 * SECOND));
     let jobs = jobs.map(|job| if job.key < 2 { Message { end: declined, ..job } } else { job });
     let mut service = Service::start(Options::default(), jobs);
