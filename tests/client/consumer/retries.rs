@@ -12,7 +12,6 @@ use rsc_testkit::{Proxy, RedisServer, wait_until};
 
 use crate::support::{
     EventLog, add_keyed, consumer_builder, failing_handler, ms, number, pending_entries, setup,
-    wait_until_acked,
 };
 
 const HOUR: Duration = Duration::from_secs(3_600);

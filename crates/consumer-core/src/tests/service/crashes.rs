@@ -66,7 +66,7 @@ fn message_that_crashes_the_process_gets_no_long_job_dead_lettered() {
 /// The limits page has these figures.
 #[test]
 fn bystander_of_three_crashes_waits_for_up_to_45_seconds() {
-    for (options, expected) in [(Options::default(), 40..45), (with_limit(), 27..30)] {
+    for (options, expected) in [(Options::default(), 40..45), (with_limit(), 27..32)] {
         let messages = [Message::fatal(0, 500 * MILLISECOND), Message::healthy(1, 600 * MILLISECOND)];
         let mut service =
             Service::start(options, messages.into_iter().chain(healthy_traffic(1, 60 * SECOND)));

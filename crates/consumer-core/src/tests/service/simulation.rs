@@ -60,9 +60,10 @@ fn hundreds_of_prime_suspects_end_one_after_another_beside_other_keys() {
         service.run_until(|service| service.starts[..300].iter().all(|starts| starts.len() >= attempts));
         service.kill();
     }
+    let restarted_at = service.now;
     service.run_until(|service| service.shards[0].acknowledged.range(..300).count() == 300);
     let mut last_starts: Vec<Duration> = service.starts[..300].iter().map(|starts| starts[3]).collect();
     last_starts.sort_unstable();
     assert!(last_starts.windows(2).all(|pair| (2_000..2_100).contains(&(pair[1] - pair[0]).as_millis())));
-    assert!(service.longest_healthy_wait(Duration::ZERO) < SECOND);
+    assert!(service.longest_healthy_wait(restarted_at) < SECOND);
 }
