@@ -10,7 +10,6 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 use tracing_appender::non_blocking::{ErrorCounter, NonBlocking, NonBlockingBuilder, WorkerGuard};
-use tracing_subscriber::fmt::MakeWriter;
 
 use crate::escape::{escaped_lines, json_escaped};
 
@@ -74,14 +73,6 @@ impl LogWriter {
         };
         QUEUE.set(queue).map_err(|_| anyhow::anyhow!("logging is already initialized"))?;
         Ok(LogWriter(lines))
-    }
-}
-
-impl<'a> MakeWriter<'a> for LogWriter {
-    type Writer = Self;
-
-    fn make_writer(&'a self) -> Self {
-        self.clone()
     }
 }
 

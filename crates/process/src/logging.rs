@@ -70,7 +70,7 @@ pub fn log_layer(
         LogFormat::Text => lines
             .with_target(filter.max_level_hint().is_some_and(|level| level >= LevelFilter::DEBUG))
             .fmt_fields(EscapedFields)
-            .with_writer(writer)
+            .with_writer(move || writer.clone())
             .with_ansi(std::io::stderr().is_terminal())
             .boxed(),
         LogFormat::Json => {

@@ -4,10 +4,10 @@ use std::io::{self, BufRead, BufReader, Read};
 use std::sync::Arc;
 
 use anyhow::Context;
-use parking_lot::{Condvar, Mutex};
 use serde::de::IgnoredAny;
 use thiserror::Error;
-use tokio::sync::mpsc;
+use tokio::runtime::Handle;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 /// The maximum number of buffered lines.
 const READ_AHEAD: usize = 10_000;
@@ -60,8 +60,8 @@ pub(crate) enum MessageSource {
         value: Vec<u8>,
     },
     Stdin {
-        lines: mpsc::Receiver<Result<Input, InputError>>,
-        budget: Arc<ByteBudget>,
+        /// Each line holds its share of [`READ_AHEAD_BYTES`] until it is received.
+        lines: mpsc::Receiver<(Result<Input, InputError>, OwnedSemaphorePermit)>,
         error: Option<InputError>,
     },
 }
@@ -76,8 +76,8 @@ impl MessageSource {
     /// Reads a tab-separated key and value from each line of standard input.
     pub(crate) fn standard_input() -> anyhow::Result<Self> {
         let (send, lines) = mpsc::channel(READ_AHEAD);
-        let budget = Arc::new(ByteBudget { available: Mutex::new(READ_AHEAD_BYTES), freed: Condvar::new() });
-        let reader_budget = Arc::clone(&budget);
+        let budget = Arc::new(Semaphore::new(READ_AHEAD_BYTES));
+        let runtime = Handle::current();
         // Reads block, so they run on a detached thread.
         let read = move || {
             let mut input = BufReader::with_capacity(READ_BYTES, io::stdin());
@@ -87,25 +87,25 @@ impl MessageSource {
                     Ok(Some(line)) => parse_line(&line, number),
                     Err(reason) => Err(reason),
                 };
-                if let Ok(item) = &item {
-                    reader_budget.acquire(item.bytes());
-                }
+                let bytes = item.as_ref().map_or(0, Input::bytes).min(READ_AHEAD_BYTES);
+                let share = Arc::clone(&budget).acquire_many_owned(u32::try_from(bytes).unwrap_or(u32::MAX));
+                let Ok(share) = runtime.block_on(share) else { return };
                 let is_ok = item.is_ok();
-                if send.blocking_send(item).is_err() || !is_ok {
+                if send.blocking_send((item, share)).is_err() || !is_ok {
                     return;
                 }
             }
         };
         let thread = std::thread::Builder::new().name("rsc-stdin".to_owned());
         thread.spawn(read).context("failed to spawn the input thread")?;
-        Ok(MessageSource::Stdin { lines, budget, error: None })
+        Ok(MessageSource::Stdin { lines, error: None })
     }
 
     /// Returns whether no generated or buffered messages remain.
     pub(crate) fn is_exhausted(&self) -> bool {
         match self {
             MessageSource::Generated { next, count, .. } => next >= count,
-            MessageSource::Stdin { lines, error, .. } => error.is_none() && lines.is_empty(),
+            MessageSource::Stdin { lines, error } => error.is_none() && lines.is_empty(),
         }
     }
 
@@ -125,7 +125,7 @@ impl MessageSource {
                 let lines: Vec<Input> = numbers.map(item).collect();
                 if lines.is_empty() { Next::End } else { Next::Lines(lines) }
             }
-            MessageSource::Stdin { lines, budget, error } => {
+            MessageSource::Stdin { lines, error } => {
                 if let Some(reason) = error.take() {
                     return Next::Failed(reason);
                 }
@@ -133,10 +133,9 @@ impl MessageSource {
                 let mut bytes = 0;
                 let Some(first) = lines.recv().await else { return Next::End };
                 let mut next = Some(first);
-                while let Some(line) = next {
+                while let Some((line, _share)) = next {
                     match line {
                         Ok(item) => {
-                            budget.release(item.bytes());
                             bytes += item.bytes();
                             batch.push(item);
                         }
@@ -149,27 +148,6 @@ impl MessageSource {
                 Next::Lines(batch)
             }
         }
-    }
-}
-
-/// Limits the number of buffered bytes.
-pub(crate) struct ByteBudget {
-    available: Mutex<usize>,
-    freed: Condvar,
-}
-
-impl ByteBudget {
-    /// Blocks until `bytes`, capped at the whole budget, are available.
-    fn acquire(&self, bytes: usize) {
-        let bytes = bytes.min(READ_AHEAD_BYTES);
-        let mut available = self.available.lock();
-        self.freed.wait_while(&mut available, |available| *available < bytes);
-        *available -= bytes;
-    }
-
-    fn release(&self, bytes: usize) {
-        *self.available.lock() += bytes.min(READ_AHEAD_BYTES);
-        self.freed.notify_one();
     }
 }
 

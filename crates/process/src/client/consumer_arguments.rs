@@ -96,14 +96,6 @@ enum AckModeArg {
 }
 
 impl ConsumerArguments {
-    /// Returns the value of `--order`.
-    fn order(&self) -> Order {
-        match self.order {
-            OrderArg::Key => Order::Key,
-            OrderArg::Shard => Order::Shard,
-        }
-    }
-
     /// Returns a builder without a stream and group. `client_name` appears in `CLIENT LIST`.
     pub fn builder(
         &self,
@@ -113,7 +105,10 @@ impl ConsumerArguments {
         let mut builder = Consumer::builder()
             .redis(connection.redis(client_name)?)
             .credentials(connection.credentials()?)
-            .order(self.order())
+            .order(match self.order {
+                OrderArg::Key => Order::Key,
+                OrderArg::Shard => Order::Shard,
+            })
             .max_buffer_bytes(usize::try_from(self.max_buffer_bytes.as_u64()).unwrap_or(usize::MAX))
             .max_connections(self.max_connections)
             .handler_timeout(self.handler_timeout)

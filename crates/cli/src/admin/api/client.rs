@@ -260,11 +260,6 @@ impl Client {
         }
     }
 
-    /// Returns the number of coordinators.
-    pub(crate) fn count(&self) -> usize {
-        self.coordinators.len()
-    }
-
     /// Opens an event stream. Consecutive values of `attempt` go through the coordinators in turn.
     pub(crate) async fn subscribe(
         &self,

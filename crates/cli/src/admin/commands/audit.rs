@@ -2,7 +2,6 @@
 
 use clap::Args;
 use rsc_protocol::audit::{AuditEntry, AuditOutcome, AuditResponse, AuditSink};
-use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::pluralize;
 
 use crate::admin::api::client::Client;
@@ -57,7 +56,7 @@ pub(crate) async fn audit(client: &Client, screen: &Screen, arguments: &AuditArg
         ]);
     }
     table.print()?;
-    print_next_page(screen, page.next)
+    page.next.map_or(Ok(()), |next| screen.print(&format!("next page: --before {next}")))
 }
 
 fn outcome_field(outcome: AuditOutcome) -> Field {
@@ -97,8 +96,4 @@ fn affected_messages(entry: &AuditEntry) -> Option<String> {
         Ok(names) => format!(": {count} by {}", names.join(" and ")),
         Err(_) => format!(": {count}"),
     })
-}
-
-fn print_next_page(screen: &Screen, next: Option<EntryId>) -> CommandResult {
-    next.map_or(Ok(()), |next| screen.print(&format!("next page: --before {next}")))
 }

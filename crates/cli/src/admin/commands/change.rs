@@ -156,8 +156,7 @@ pub(crate) async fn roll_back(
         return mutation.run(client, screen, &arguments.change, describe).await;
     }
     mutation.confirm(client, screen, &arguments.change, describe).await?;
-    let body = mutation.full_body(client, &arguments.change, false)?;
-    let response = client.mutate::<MigrationResponse>(Method::POST, &path, &body).await?;
+    let response = mutation.request::<MigrationResponse>(client, &arguments.change, false).await?;
     print_warnings(&response.value.warnings);
     let groups = client.group_names(stream).await?;
     let waiter = ResizeWaiter::for_rollback(client, &arguments.wait, response.value, groups);

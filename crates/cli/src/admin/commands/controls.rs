@@ -11,7 +11,7 @@ use rsc_protocol::problems::ProblemKind;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use super::mutation::print_warnings;
+use super::mutation::{Mutation, print_warnings};
 use crate::admin::api::client::{Client, ResponseBody, monitoring_path};
 use crate::admin::args::{ChangeArguments, CommonArguments, GroupArguments};
 use crate::admin::error::{CommandError, CommandResult};
@@ -125,12 +125,11 @@ impl ControlArguments {
         client: &Client,
         method: Method,
         action: &str,
-        mut body: Value,
+        body: Value,
     ) -> CommandResult<ResponseBody<ControlsResponse>> {
-        body["requestedBy"] = json!(self.change.requested_by(client.user())?);
-        body["reason"] = json!(self.change.reason);
-        body["dryRun"] = json!(self.change.dry_run || body["dryRun"] == true);
-        client.mutate(method, &self.path(action), &body).await
+        let dry_run = self.change.dry_run || body["dryRun"] == true;
+        let path = self.path(action);
+        Mutation { method, path: &path, body }.request(client, &self.change, dry_run).await
     }
 }
 

@@ -113,8 +113,7 @@ async fn check_new_groups(client: &Client, arguments: &CreateArguments) -> Comma
         let mut body = arguments.group_settings();
         body["initialShardCount"] = json!(arguments.shards);
         let mutation = Mutation { method: Method::POST, path: &path, body };
-        let body = mutation.full_body(client, &arguments.change, true)?;
-        client.mutate::<GroupResponse>(Method::POST, &path, &body).await?;
+        mutation.request::<GroupResponse>(client, &arguments.change, true).await?;
     }
     Ok(())
 }
@@ -179,8 +178,7 @@ async fn add_missing_group(client: &Client, arguments: &CreateArguments, name: &
     }
     let path = ["streams", stream, "groups", name];
     let mutation = Mutation { method: Method::POST, path: &path, body: arguments.group_settings() };
-    let body = mutation.full_body(client, &arguments.change, arguments.change.dry_run)?;
-    match client.mutate::<GroupResponse>(Method::POST, &path, &body).await {
+    match mutation.request::<GroupResponse>(client, &arguments.change, arguments.change.dry_run).await {
         Ok(response) => {
             print_warnings(&response.value.warnings);
             Ok(true)

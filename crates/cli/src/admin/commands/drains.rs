@@ -41,8 +41,6 @@ impl<'r> ShardKeys<'r> {
 #[derive(Default)]
 pub(crate) struct DrainSummary<'r> {
     lines: Vec<DrainLine<'r>>,
-    /// Index into `lines`.
-    positions: BTreeMap<LineKey<'r>, usize>,
 }
 
 /// The backlog of one consumer group on a set of similar shards.
@@ -54,26 +52,16 @@ struct DrainLine<'r> {
     wait: DrainWait,
 }
 
-/// Shards share a line if all of these match.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct LineKey<'r> {
-    reader: String,
-    draining_since: Option<Timestamp>,
-    consumer_group: &'r str,
-    reason: BlockReason,
-}
-
 impl<'r> DrainSummary<'r> {
     /// Adds one consumer group's backlog on `shard`. `reader` is printed after the shard names.
     pub(crate) fn add(&mut self, shard: &'r DrainRow, wait: &'r DrainWait, reader: String) {
-        let key = LineKey {
-            reader: reader.clone(),
-            draining_since: shard.since,
-            consumer_group: &wait.consumer_group,
-            reason: wait.reason,
+        let is_similar = |line: &DrainLine<'_>| {
+            line.wait.consumer_group == wait.consumer_group
+                && line.wait.reason == wait.reason
+                && line.since == shard.since
+                && line.reader == reader
         };
-        let position = *self.positions.entry(key).or_insert(self.lines.len());
-        match self.lines.get_mut(position) {
+        match self.lines.iter_mut().find(|line| is_similar(line)) {
             Some(DrainLine { keys, wait: sum, .. }) => {
                 keys.insert(shard);
                 sum.undelivered = sum.undelivered.saturating_add(wait.undelivered);

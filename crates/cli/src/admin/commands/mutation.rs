@@ -6,7 +6,7 @@ use rsc_protocol::ErrorBody;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
-use crate::admin::api::client::Client;
+use crate::admin::api::client::{Client, ResponseBody};
 use crate::admin::args::ChangeArguments;
 use crate::admin::error::{CommandError, CommandResult, Exit, api_error};
 use crate::admin::output::format::escaped;
@@ -112,8 +112,7 @@ impl Mutation<'_> {
         change: &ChangeArguments,
         describe: impl Fn(T) -> Outcome,
     ) -> CommandResult {
-        let body = self.full_body(client, change, change.dry_run)?;
-        let response = client.mutate(self.method, self.path, &body).await?;
+        let response = self.request(client, change, change.dry_run).await?;
         let note = if change.dry_run { "dry run, nothing was changed: " } else { "" };
         describe(response.value).print(screen, note, &response.text)
     }
@@ -125,8 +124,7 @@ impl Mutation<'_> {
         change: &ChangeArguments,
         describe: impl Fn(T) -> Outcome,
     ) -> CommandResult<Plan> {
-        let body = self.full_body(client, change, true)?;
-        let response = match client.mutate(self.method.clone(), self.path, &body).await {
+        let response = match self.request(client, change, true).await {
             Ok(response) => response,
             // The conflict may clear in the meantime.
             Err(error) if error.exit == Exit::Conflict => {
@@ -146,18 +144,18 @@ impl Mutation<'_> {
         Ok(Plan::Change { summary, confirm_with: field_of(&response.text, "confirmWith") })
     }
 
-    /// Returns the body with `requestedBy`, `reason` and `dryRun`.
-    pub(super) fn full_body(
+    /// Sends the request with `requestedBy`, `reason` and `dryRun`, and returns the response.
+    pub(super) async fn request<T: DeserializeOwned>(
         &self,
         client: &Client,
         change: &ChangeArguments,
         dry_run: bool,
-    ) -> CommandResult<Value> {
+    ) -> CommandResult<ResponseBody<T>> {
         let mut body = self.body.clone();
         body["requestedBy"] = change.requested_by(client.user())?.into();
         body["reason"] = change.reason.clone().into();
         body["dryRun"] = dry_run.into();
-        Ok(body)
+        client.mutate(self.method.clone(), self.path, &body).await
     }
 }
 

@@ -44,8 +44,8 @@ pub(crate) async fn give_up_order(
     if epoch.is_none() && !change.dry_run {
         // Name the epoch in the request, so that it cannot apply to a later resize than the one that the
         // user confirms. A dry run finds the epoch without the permission to read.
-        let body = json!({"reason": change.reason, "requestedBy": change.requested_by(client.user())?, "dryRun": true});
-        let plan: GiveUpOrderResponse = client.mutate(Method::POST, &path, &body).await?.value;
+        let dry_run = Mutation { method: Method::POST, path: &path, body: json!({}) };
+        let plan: GiveUpOrderResponse = dry_run.request(client, change, true).await?.value;
         epoch = Some(plan.epoch);
     }
     let mutation = Mutation { method: Method::POST, path: &path, body: json!({"epoch": epoch}) };

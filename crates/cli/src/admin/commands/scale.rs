@@ -5,12 +5,13 @@ use reqwest::Method;
 use rsc_process::log_writer::print_line;
 use rsc_protocol::resize::{NOOP, Retire, ScalePlan, ScaleRequest, ScaleResponse};
 use rsc_protocol::{ShardRef, ShardSet, Timestamp, pluralize};
-use serde_json::Value;
+use serde::de::DeserializeOwned;
+use serde_json::json;
 
 use super::mutation::{WOULD_BE_REJECTED, print_warnings, would_be_rejected};
 use super::problems;
 use super::resize_wait::{ResizeWaiter, WaitArguments};
-use crate::admin::api::client::Client;
+use crate::admin::api::client::{Client, ResponseBody};
 use crate::admin::args::{ChangeArguments, CommonArguments};
 use crate::admin::error::{CommandError, CommandResult, Exit};
 use crate::admin::output::format::{duration, escaped, field, or_none, plain, ranges};
@@ -57,11 +58,11 @@ enum RetireMode {
 }
 
 impl ScaleArguments {
-    fn path(&self) -> [&str; 3] {
-        ["streams", &self.stream, "scale"]
-    }
-
-    fn request(&self, client: &Client, dry_run: bool) -> CommandResult<Value> {
+    async fn send<T: DeserializeOwned>(
+        &self,
+        client: &Client,
+        dry_run: bool,
+    ) -> CommandResult<ResponseBody<T>> {
         let request = ScaleRequest {
             target_shard_count: self.count,
             requested_by: self.change.requested_by(client.user())?,
@@ -73,7 +74,7 @@ impl ScaleArguments {
             }),
             dry_run,
         };
-        serde_json::to_value(request).map_err(|error| CommandError::failed(error.to_string()))
+        client.mutate(Method::POST, &["streams", &self.stream, "scale"], &json!(request)).await
     }
 }
 
@@ -81,17 +82,15 @@ pub(crate) async fn scale(client: &Client, screen: &Screen, arguments: &ScaleArg
     if arguments.change.dry_run {
         return dry_run(client, screen, arguments).await;
     }
-    let path = arguments.path();
     if arguments.change.needs_confirmation() {
-        let plan: ScalePlan =
-            client.mutate(Method::POST, &path, &arguments.request(client, true)?).await?.value;
+        let plan: ScalePlan = arguments.send(client, true).await?.value;
         // Also prompt on a conflict: it may clear, and the request could then remove shards.
         if !plan.shards_to_drain.is_empty() || !plan.refusals.is_empty() || !plan.warnings.is_empty() {
             problems::describe_groups(&plan.group_problems).iter().for_each(|line| print_line(line));
             confirm(&[summary(&plan)])?;
         }
     }
-    let response = client.mutate(Method::POST, &path, &arguments.request(client, false)?).await?;
+    let response = arguments.send(client, false).await?;
     let accepted: ScaleResponse = response.value;
     let is_noop = accepted.resharding_id == NOOP;
     print_warnings(&accepted.warnings);
@@ -117,7 +116,7 @@ pub(crate) async fn scale(client: &Client, screen: &Screen, arguments: &ScaleArg
 }
 
 async fn dry_run(client: &Client, screen: &Screen, arguments: &ScaleArguments) -> CommandResult {
-    let response = client.mutate(Method::POST, &arguments.path(), &arguments.request(client, true)?).await?;
+    let response = arguments.send(client, true).await?;
     let plan: ScalePlan = response.value;
     if screen.is_json() {
         screen.json(&response.text)?;

@@ -181,11 +181,6 @@ impl GroupDetails {
         line
     }
 
-    /// Returns the shards whose older messages the group must finish after a resize.
-    fn blocking_shards(&self) -> &[BlockingShard] {
-        self.ordering.as_ref().map_or(&[], |ordering| &ordering.waiting_for)
-    }
-
     fn explain_shard(&self, shard: &ShardRow) -> Vec<String> {
         let index = shard.shard_index;
         let name = |id: &Option<String>| id.as_ref().map_or("none".to_owned(), |id| format!("{id:?}"));
@@ -212,7 +207,8 @@ impl GroupDetails {
             kind => kind == ProblemKind::KeyOrderWait,
         }));
         // A shard that does not block the group waits for those that do.
-        let is_blocking = self.blocking_shards().iter().any(|row| row.shard_index == index);
+        let mut blocking_shards = self.ordering.iter().flat_map(|ordering| &ordering.waiting_for);
+        let is_blocking = blocking_shards.any(|row| row.shard_index == index);
         lines.extend(self.waits(|row| !is_blocking || row.shard_index == index));
         if self.ordering.as_ref().is_some_and(|ordering| ordering.replaying.contains(index)) {
             lines.push("- the shard was removed and is replayed until the group has finished it".to_owned());

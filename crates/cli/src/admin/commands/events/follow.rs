@@ -64,7 +64,7 @@ pub(super) async fn follow(client: &Client, screen: &Screen, arguments: &EventsA
             Subscription::Unavailable(reason) => unavailable.push(reason),
         }
         attempt = attempt.wrapping_add(1);
-        if unavailable.len() >= client.count() {
+        if unavailable.len() >= client.addresses().count() {
             if !has_connected {
                 return Err(all_unavailable(&unavailable));
             }
