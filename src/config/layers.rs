@@ -138,10 +138,7 @@ impl Layer {
 
     /// Checks that the layer deserializes when merged onto `base`.
     fn validate_on(&self, base: &Figment) -> Result<(), ConfigError> {
-        match self.extract_on(base) {
-            Ok(_) => Ok(()),
-            Err(error) => Err(ConfigError::from_figment(*error, &self.origin)),
-        }
+        self.extract_on(base).map(drop).map_err(|error| ConfigError::from_figment(*error, &self.origin))
     }
 
     fn extract_on(&self, base: &Figment) -> Result<Config, Box<FigmentError>> {

@@ -12,26 +12,19 @@ use crate::auth::AuthError;
 
 /// An error returned to an API client. The code determines the status and the default
 /// `Retry-After`.
+///
+/// Its response carries it as an extension for logging, metrics and auditing.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{}: {message}", code.as_str())]
 pub(crate) struct ApiError {
-    code: ErrorCode,
-    message: String,
+    pub(super) code: ErrorCode,
+    /// The full message, even if the response body hides it.
+    pub(super) message: String,
     /// Set if the operation may have succeeded; tells the caller how to check. Also part of
     /// `message`.
     pub(super) in_doubt_hint: Option<String>,
     allow: Option<String>,
     retry_after: Option<u64>,
-}
-
-/// A response extension that exposes the error to logging, metrics and auditing.
-#[derive(Clone, Debug)]
-pub(super) struct ErrorInfo {
-    pub(super) code: ErrorCode,
-    /// The full message, even if the response body hides it.
-    pub(super) message: String,
-    /// Set if the operation may have succeeded despite the error.
-    pub(super) in_doubt_hint: Option<String>,
 }
 
 impl ApiError {
@@ -68,18 +61,6 @@ impl ApiError {
     /// The message is logged but not sent to the client.
     pub(crate) fn internal(message: impl Into<String>) -> Self {
         ApiError::new(ErrorCode::InternalError, message)
-    }
-
-    pub(crate) fn message(&self) -> &str {
-        &self.message
-    }
-
-    pub(super) fn info(&self) -> ErrorInfo {
-        ErrorInfo {
-            code: self.code,
-            message: self.message.clone(),
-            in_doubt_hint: self.in_doubt_hint.clone(),
-        }
     }
 }
 
@@ -132,7 +113,7 @@ impl ResponseError for ApiError {
         }
         let mut response = response
             .json(ErrorBody { in_doubt: self.in_doubt_hint.is_some(), ..ErrorBody::new(self.code, message) });
-        response.extensions_mut().insert(self.info());
+        response.extensions_mut().insert(self.clone());
         response
     }
 }
@@ -167,7 +148,7 @@ mod tests {
     async fn hides_cause_of_internal_error() {
         let response =
             ApiError::new(ErrorCode::InternalError, "thread 'x' at src/secret.rs").error_response();
-        let info = response.extensions().get::<ErrorInfo>().cloned().unwrap();
+        let info = response.extensions().get::<ApiError>().cloned().unwrap();
         assert_eq!(info.message, "thread 'x' at src/secret.rs");
         let body = to_bytes(response.into_body()).await.unwrap();
         assert!(!String::from_utf8_lossy(&body).contains("secret"));

@@ -126,7 +126,7 @@ async fn check(state: &AppState, streams: &Streams) -> (Health, InstanceState) {
         describe_shortfalls(&replica_shortfalls),
         group_problem,
         replication_problem(unreplicated_groups),
-        ready.err().map(|error| explain(error.message())),
+        ready.err().map(|error| explain(&error.message)),
         access.map(|access| redact(access.message)),
         out_of_memory.clone(),
         filling_node,

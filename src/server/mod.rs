@@ -83,10 +83,8 @@ pub(crate) struct RunningServer {
     claim: Option<Claim>,
     server: ServerHandle,
     serving: JoinHandle<std::io::Result<()>>,
-    upkeep: JoinHandle<()>,
-    deadlines: JoinHandle<()>,
-    event_poller: JoinHandle<()>,
-    reloaders: Vec<JoinHandle<()>>,
+    /// The tasks that are aborted once requests and group actors have finished.
+    background: Vec<JoinHandle<()>>,
 }
 
 impl RunningServer {
@@ -144,9 +142,9 @@ impl RunningServer {
             group_metrics: GroupMetrics::new(&config.telemetry),
             metrics: metrics.clone(),
         });
-        let mut reloaders = Vec::new();
+        let mut background = vec![event_poller];
         if let Some(certificate) = &certificate {
-            reloaders.push(reload::spawn(Arc::clone(certificate), certificate.started_with.clone())?);
+            background.push(reload::spawn(Arc::clone(certificate), certificate.started_with.clone())?);
         }
         // A pipe can be read only once.
         if !config.insecure && sources.file.as_ref().is_some_and(|file| file.is_file()) {
@@ -155,20 +153,19 @@ impl RunningServer {
                 started_with: config.clone(),
                 state: state.clone(),
             };
-            reloaders.push(reload::spawn(Arc::new(users), config.clone())?);
+            background.push(reload::spawn(Arc::new(users), config.clone())?);
         }
         let Listener { server, address, connections } = listen(config, state, certificate.as_ref())?;
         let console = console_url(address, certificate.is_some());
+        background.push(rt::spawn(run_upkeep(metrics)));
+        background.push(rt::spawn(connections.enforce_deadlines()));
         let running = RunningServer {
             coordinator,
             address,
             claim: stores.claim,
             server: server.handle(),
             serving: rt::spawn(server),
-            upkeep: rt::spawn(run_upkeep(metrics)),
-            deadlines: rt::spawn(connections.enforce_deadlines()),
-            event_poller,
-            reloaders,
+            background,
         };
         log_security_notices(config, generated.as_ref());
         tracing::info!(
@@ -202,10 +199,7 @@ impl RunningServer {
         if let Err(remaining) = groups {
             tracing::warn!(remaining, "shutdown timeout expired; aborting group actors");
         }
-        self.upkeep.abort();
-        self.deadlines.abort();
-        self.event_poller.abort();
-        self.reloaders.iter().for_each(JoinHandle::abort);
+        self.background.iter().for_each(JoinHandle::abort);
         let complete = requests.is_ok() && groups.is_ok();
         let took_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
         tracing::info!(took_ms, complete, "stopped");

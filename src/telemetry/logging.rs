@@ -29,14 +29,11 @@ pub(crate) fn init_logging(telemetry: &TelemetryConfig) -> anyhow::Result<()> {
 ///
 /// # Errors
 /// Fails like [`init_logging`], or if the collector URL is invalid.
-pub(crate) fn init_logging_and_traces(telemetry: &TelemetryConfig) -> anyhow::Result<TraceExporter> {
-    match &telemetry.otlp_endpoint {
-        None => start(telemetry, None).map(|()| TraceExporter::disabled()),
-        Some(endpoint) => {
-            let (traces, tracer) = TraceExporter::start(endpoint)?;
-            start(telemetry, Some(tracer)).map(|()| traces)
-        }
-    }
+pub(crate) fn init_logging_and_traces(telemetry: &TelemetryConfig) -> anyhow::Result<Option<TraceExporter>> {
+    let started = telemetry.otlp_endpoint.as_deref().map(TraceExporter::start).transpose()?;
+    let (exporter, tracer) = started.unzip();
+    start(telemetry, tracer)?;
+    Ok(exporter)
 }
 
 fn start(telemetry: &TelemetryConfig, tracer: Option<SdkTracer>) -> anyhow::Result<()> {

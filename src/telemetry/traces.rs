@@ -22,13 +22,9 @@ const EXPORT_TIMEOUT: Duration = Duration::from_secs(5);
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Keeps the exporter running, and flushes it when dropped.
-pub(crate) struct TraceExporter(Option<SdkTracerProvider>);
+pub(crate) struct TraceExporter(SdkTracerProvider);
 
 impl TraceExporter {
-    pub(crate) fn disabled() -> Self {
-        TraceExporter(None)
-    }
-
     /// Starts exporting on a background thread. Must be called outside an async runtime.
     ///
     /// # Errors
@@ -55,15 +51,13 @@ impl TraceExporter {
         let provider =
             SdkTracerProvider::builder().with_batch_exporter(exporter).with_resource(resource).build();
         let tracer = provider.tracer("rsc");
-        Ok((TraceExporter(Some(provider)), tracer))
+        Ok((TraceExporter(provider), tracer))
     }
 }
 
 impl Drop for TraceExporter {
     fn drop(&mut self) {
-        if let Some(provider) = &self.0
-            && let Err(error) = provider.shutdown_with_timeout(SHUTDOWN_TIMEOUT)
-        {
+        if let Err(error) = self.0.shutdown_with_timeout(SHUTDOWN_TIMEOUT) {
             tracing::warn!(%error, "failed to flush traces");
         }
     }

@@ -122,16 +122,12 @@ async fn repair(
     let mut steps = Vec::new();
     steps.extend(persist(redis, arguments).await?);
     for key in keys.iter().filter(|key| redis.keys.metadata_hash_tag(key).is_some()) {
-        if !indexed.contains(key)
-            && let Some(step) = repair_unindexed(redis, arguments, key).await?
-        {
-            steps.push(step);
+        if !indexed.contains(key) {
+            steps.extend(repair_unindexed(redis, arguments, key).await?);
         }
     }
     for key in &indexed {
-        if let Some(step) = repair_entry(redis, arguments, key).await? {
-            steps.push(step);
-        }
+        steps.extend(repair_entry(redis, arguments, key).await?);
     }
     Ok(steps)
 }

@@ -8,7 +8,7 @@ use actix_web::http::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderName};
 use actix_web::http::{ConnectionType, Method, Version};
 use actix_web::web::{Bytes, Data};
 use actix_web::{HttpMessage, HttpRequest, HttpResponse, HttpResponseBuilder};
-use futures_util::{Stream, stream};
+use futures_util::{Stream, StreamExt, stream};
 use rsc_coordinator::CoordinatorError;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::{ErrorCode, GroupKey};
@@ -127,7 +127,6 @@ struct Feed {
     backlog: VecDeque<Event>,
     /// The last replayed ID per group, used to skip duplicates among the live events.
     replayed: HashMap<GroupKey, EntryId>,
-    preamble_sent: bool,
     last_sent: tokio::time::Instant,
 }
 
@@ -148,21 +147,19 @@ impl Feed {
             replay,
             backlog: VecDeque::new(),
             replayed: HashMap::new(),
-            preamble_sent: false,
             last_sent: tokio::time::Instant::now(),
         }
     }
 
     fn into_stream(self) -> impl Stream<Item = Result<Bytes, actix_web::Error>> {
-        stream::unfold(self, |mut feed| async move { feed.next().await.map(|bytes| (Ok(bytes), feed)) })
+        // `retry` sets the client's reconnect delay in milliseconds.
+        let preamble = Bytes::from_static(b"retry: 2000\n: connected\n\n");
+        let events =
+            stream::unfold(self, |mut feed| async move { feed.next().await.map(|bytes| (bytes, feed)) });
+        stream::iter([preamble]).chain(events).map(Ok)
     }
 
     async fn next(&mut self) -> Option<Bytes> {
-        if !self.preamble_sent {
-            self.preamble_sent = true;
-            // `retry` sets the client's reconnect delay in milliseconds.
-            return Some(Bytes::from_static(b"retry: 2000\n: connected\n\n"));
-        }
         loop {
             if let Some(event) = self.backlog.pop_front() {
                 self.replayed.insert(event.group.clone(), event.entry.id);

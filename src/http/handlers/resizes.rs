@@ -7,8 +7,8 @@ use rsc_coordinator::{GroupQuery, RollbackOutcome, ScaleOutcome};
 use rsc_protocol::GroupKey;
 use rsc_protocol::ordering::GiveUpOrderRequest;
 use rsc_protocol::problems::GroupProblems;
-use rsc_protocol::resize::{MigrationResponse, RollbackRequest, ScaleRequest};
-use serde_json::{Value, json};
+use rsc_protocol::resize::{RollbackRequest, ScaleRequest};
+use serde_json::json;
 
 use crate::http::error::ApiError;
 use crate::http::extract::body::JsonBody;
@@ -47,8 +47,9 @@ async fn scale(
     Ok(match state.coordinator.resizes().scale(stream_prefix, group, request).await? {
         ScaleOutcome::Done(response) => {
             if let Some(migration) = response.migrations.first() {
-                let AuditedStates { original, mut resized } = AuditedStates::of(migration);
-                resized["reshardingId"] = json!(response.resharding_id);
+                let original = json!({"shardCount": migration.from_shard_count});
+                let resized =
+                    json!({"shardCount": migration.to_shard_count, "reshardingId": response.resharding_id});
                 record_change(http, original, resized);
             }
             json_response(HttpResponse::Accepted(), &response)
@@ -64,20 +65,6 @@ async fn scale(
     })
 }
 
-/// A stream's shard count before and after a resize.
-struct AuditedStates {
-    original: Value,
-    resized: Value,
-}
-
-impl AuditedStates {
-    fn of(migration: &MigrationResponse) -> Self {
-        let original = json!({"shardCount": migration.from_shard_count});
-        let resized = json!({"shardCount": migration.to_shard_count});
-        AuditedStates { original, resized }
-    }
-}
-
 /// `POST …/migrations/{id}/rollback`.
 pub(crate) async fn roll_back(
     http: HttpRequest,
@@ -91,9 +78,9 @@ pub(crate) async fn roll_back(
         return Ok(json_response(HttpResponse::Ok(), &migration));
     }
     if !is_repeat {
-        let AuditedStates { mut original, mut resized } = AuditedStates::of(&migration);
-        resized["reshardingId"] = json!(migration.resharding_id);
-        original["state"] = json!(migration.state);
+        let original = json!({"shardCount": migration.from_shard_count, "state": migration.state});
+        let resized =
+            json!({"shardCount": migration.to_shard_count, "reshardingId": migration.resharding_id});
         // A rollback goes from the resized stream back to the original one.
         record_change(&http, resized, original);
     }

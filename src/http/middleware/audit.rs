@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use super::request_id::RequestId;
 use crate::auth::Caller;
-use crate::http::error::{ApiError, ErrorInfo};
+use crate::http::error::ApiError;
 use crate::http::extract::names::canonical_path;
 use crate::http::extract::source::client_address;
 use crate::http::state::AppState;
@@ -23,29 +23,6 @@ use crate::services::audit::AuditLog;
 const MAX_TEXT_CHARS: usize = 1_024;
 /// Holds three names of the maximum length with every byte encoded, so no valid path is truncated.
 const MAX_PATH_CHARS: usize = 5_000;
-
-const DRY_RUN_ACTIONS: &[&str] = &[
-    "create_stream",
-    "create_group",
-    "delete_group",
-    "evict_member",
-    "roll_back",
-    "scale_stream",
-    "scale_group",
-    "repair_shards",
-    "change_settings",
-    "pause",
-    "resume",
-    "seek",
-    "cancel_seek",
-    "skip",
-    "retry",
-    "give_up_order",
-    "set_retention",
-    "delete_stream",
-    "redrive_dead_letters",
-    "purge_dead_letters",
-];
 
 const SELECTING_ACTIONS: &[&str] = &["skip", "retry", "redrive_dead_letters", "purge_dead_letters"];
 
@@ -108,7 +85,7 @@ impl AuditGuard {
     /// Records the body's hash and audited fields, even if the rest of it is invalid.
     ///
     /// # Errors
-    /// Rejects `dryRun` for actions that would ignore it and make a real change.
+    /// Rejects a misspelling of `dryRun`.
     pub(crate) fn record_body(&mut self, body: &[u8]) -> Result<(), ApiError> {
         let Some(entry) = &mut self.entry else { return Ok(()) };
         // A struct would fail on duplicate keys, which would let a caller hide these fields.
@@ -123,10 +100,6 @@ impl AuditGuard {
         entry.requested_by = fields["requestedBy"].as_str().map(truncate);
         entry.reason = fields["reason"].as_str().filter(|reason| !reason.trim().is_empty()).map(truncate);
         entry.dry_run = fields["dryRun"] == true;
-        let wants_dry_run = !matches!(fields["dryRun"], Value::Null | Value::Bool(false));
-        if wants_dry_run && !DRY_RUN_ACTIONS.contains(&entry.action.as_str()) {
-            return Err(ApiError::invalid("this request does not support dryRun; nothing was changed"));
-        }
         // Some routes ignore unknown fields, so a misspelling would make a real change.
         let mut names = fields.as_object().into_iter().flat_map(|object| object.keys());
         if let Some(name) = names.find(|name| is_misspelt_dry_run(name)) {
@@ -141,16 +114,16 @@ impl AuditGuard {
             entry.before = change.before;
             entry.after = change.after;
         }
-        let error = response.response().extensions().get::<ErrorInfo>().cloned();
+        let error = response.response().extensions().get::<ApiError>().cloned();
         self.finish(response.status(), error).await;
     }
 
     /// Finishes the entry of a request that was rejected before its handler ran.
     pub(crate) async fn finish_with_error(mut self, error: &ApiError) {
-        self.finish(error.status_code(), Some(error.info())).await;
+        self.finish(error.status_code(), Some(error.clone())).await;
     }
 
-    async fn finish(&mut self, status: StatusCode, error: Option<ErrorInfo>) {
+    async fn finish(&mut self, status: StatusCode, error: Option<ApiError>) {
         let Some(mut entry) = self.entry.take() else { return };
         entry.at = local_time();
         entry.status = status.as_u16();

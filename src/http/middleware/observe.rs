@@ -18,7 +18,7 @@ use tracing::{Instrument, Level, Span};
 
 use super::request_id::{RequestId, X_REQUEST_ID, header_value, request_id};
 use super::{active_request, security_headers};
-use crate::http::error::{ApiError, ErrorInfo};
+use crate::http::error::ApiError;
 use crate::http::extract::names::canonical_path;
 use crate::http::extract::source::connection;
 use crate::http::route_spec::{HEARTBEAT, RouteSpec, UNKNOWN, WILL};
@@ -114,7 +114,7 @@ struct RequestObserver {
 impl RequestObserver {
     fn finish(&self, mut response: ServiceResponse) -> ServiceResponse {
         let route = RouteSpec::name_of(response.request());
-        let error = response.response().extensions().get::<ErrorInfo>().cloned();
+        let error = response.response().extensions().get::<ApiError>().cloned();
         let is_long_poll = response.response().extensions().get::<LongPoll>().is_some();
         if response.status() == StatusCode::INTERNAL_SERVER_ERROR {
             let hint = error.as_ref().and_then(|error| error.in_doubt_hint.as_deref());
@@ -140,18 +140,14 @@ impl RequestObserver {
     }
 
     fn panicked(&self, panic: &(dyn Any + Send)) -> Panicked {
-        let error = ErrorInfo {
-            code: ErrorCode::InternalError,
-            message: panic::message(panic).to_owned(),
-            in_doubt_hint: None,
-        };
+        let error = ApiError::internal(panic::message(panic));
         self.record(UNKNOWN, StatusCode::INTERNAL_SERVER_ERROR, Some(&error));
         self.time(UNKNOWN);
         metrics::counter!("rsc_http_panics_total").increment(1);
         Panicked { request_id: self.request_id.clone() }
     }
 
-    fn record(&self, route: &'static str, status: StatusCode, error: Option<&ErrorInfo>) {
+    fn record(&self, route: &'static str, status: StatusCode, error: Option<&ApiError>) {
         let elapsed = self.started.elapsed();
         self.log(route, status, elapsed, error);
         let code = error.map_or("", |error| error.code.as_str());
@@ -178,7 +174,7 @@ impl RequestObserver {
         }
     }
 
-    fn log(&self, route: &'static str, status: StatusCode, elapsed: Duration, error: Option<&ErrorInfo>) {
+    fn log(&self, route: &'static str, status: StatusCode, elapsed: Duration, error: Option<&ApiError>) {
         let level = if status == StatusCode::INTERNAL_SERVER_ERROR {
             Level::ERROR
         } else if ![HEARTBEAT, WILL].contains(&route) && is_mutation(&self.method) {

@@ -234,6 +234,39 @@ async fn openapi_documents_every_operation() {
     check_references(&document, &document);
 }
 
+/// A mutation that ignored `dryRun` would make a real change. List a new one only once it supports it.
+#[test]
+fn every_mutation_supports_dry_run() {
+    let supported = [
+        "create_stream",
+        "create_group",
+        "delete_group",
+        "evict_member",
+        "roll_back",
+        "scale_stream",
+        "scale_group",
+        "repair_shards",
+        "change_settings",
+        "pause",
+        "resume",
+        "seek",
+        "cancel_seek",
+        "skip",
+        "retry",
+        "give_up_order",
+        "set_retention",
+        "delete_stream",
+        "redrive_dead_letters",
+        "purge_dead_letters",
+    ];
+    for Route { spec, .. } in routes::table() {
+        for method in spec.methods.iter().filter(|method| spec.access.is_mutation(method)) {
+            let action = spec.operation_id(method);
+            assert!(supported.contains(&action), "{action}");
+        }
+    }
+}
+
 fn check_references(value: &Value, document: &Value) {
     match value {
         Value::Object(fields) => {

@@ -32,13 +32,7 @@ impl Skew {
 
     /// Returns the value closest to zero within the bounds.
     fn lower_bound(self) -> i64 {
-        if self.min > 0 {
-            self.min
-        } else if self.max < 0 {
-            self.max
-        } else {
-            0
-        }
+        0_i64.clamp(self.min, self.max)
     }
 
     /// Returns the smallest possible skew between two servers.
