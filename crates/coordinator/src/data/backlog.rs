@@ -24,7 +24,6 @@ use super::scan::newest_id;
 use super::stream::failed;
 use super::{DataOperations, selection};
 use crate::admin::validate::require_reason;
-use crate::metrics;
 use crate::query::key_status;
 
 /// One request to skip a key's backlog.
@@ -70,14 +69,8 @@ impl DataOperations {
         let requester = requested_by.chars().take(MAX_REQUESTER_CHARS).collect();
         let disposal = if discard { Disposal::Discard } else { Disposal::DeadLetter { requester } };
         let skip = BacklogSkip { data: Arc::clone(self), group: group.clone(), key, disposal };
-        let operation = async move {
-            let result = skip.run(last_ids.as_ref(), dry_run).await;
-            if !dry_run {
-                metrics::admin_operation("skip", &result);
-            }
-            result
-        };
-        self.tasks.run_detached((!dry_run).then_some(InDoubt::KeyRequest), operation).await
+        let operation = async move { skip.run(last_ids.as_ref(), dry_run).await };
+        self.run_request("skip", dry_run, operation).await
     }
 
     /// Returns a warning if a selection that has found nothing names a key whose status is unknown.

@@ -14,6 +14,7 @@ use tokio::time::Instant;
 
 use super::DataOperations;
 use super::stream::failed;
+use crate::metrics;
 use crate::stream::groups::load_group;
 
 /// Number of shards that are read or written concurrently.
@@ -67,6 +68,23 @@ pub(super) async fn for_each_shard<T, Work: Future<Output = Result<T>>>(
 }
 
 impl DataOperations {
+    /// Runs a skip or a retry in its own task, and counts it as `name` unless it is a dry run.
+    pub(super) async fn run_request<T: Send + 'static>(
+        &self,
+        name: &'static str,
+        dry_run: bool,
+        operation: impl Future<Output = Result<T>> + Send + 'static,
+    ) -> Result<T> {
+        let counted = async move {
+            let result = operation.await;
+            if !dry_run {
+                metrics::admin_operation(name, &result);
+            }
+            result
+        };
+        self.tasks.run_detached((!dry_run).then_some(InDoubt::KeyRequest), counted).await
+    }
+
     /// Loads a group whose owners have all promised to follow requests, or `only` those of some shards.
     ///
     /// # Errors
@@ -127,16 +145,12 @@ impl DataOperations {
     ) -> Result<()> {
         let mut progress_at = Instant::now();
         loop {
-            let mut has_progress = false;
-            let mut batches = Vec::new();
-            for shard in shards.iter() {
-                batches.push(self.store_next_batch(group, shard));
-            }
+            let batches: Vec<_> = shards.iter().map(|shard| self.store_next_batch(group, shard)).collect();
             let concurrency = self.storage.concurrency(MAX_IN_FLIGHT);
             let counts: Vec<usize> = stream::iter(batches).buffered(concurrency).try_collect().await?;
+            let has_progress = counts.iter().any(|added| *added > 0);
             for (shard, added) in shards.iter_mut().zip(counts) {
                 shard.stored += added;
-                has_progress |= added > 0;
             }
             if self.must_stop(deadline) {
                 return Ok(());

@@ -74,12 +74,8 @@ impl DataOperations {
         let in_doubt = (!request.dry_run).then(|| InDoubt::Retention(prefix.to_owned()));
         let data = Arc::clone(self);
         let prefix = prefix.to_owned();
-        self.tasks
-            .run_detached(
-                in_doubt,
-                async move { preview_and_store(&data, &prefix, retention, request).await },
-            )
-            .await
+        let operation = async move { preview_and_store(&data, &prefix, retention, request).await };
+        self.tasks.run_detached(in_doubt, operation).await
     }
 }
 

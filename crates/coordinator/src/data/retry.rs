@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
-use rsc_actors::error::{CoordinatorError, InDoubt, Result};
+use rsc_actors::error::{CoordinatorError, Result};
 use rsc_group_core::{Group, ShardSet};
 use rsc_protocol::GroupKey;
 use rsc_protocol::key_operations::{RetryRequest, RetryResponse};
@@ -23,7 +23,6 @@ use super::requests::{BATCH_SIZE, MAX_DURATION, ShardRequests};
 use super::selection::{self, ErrorCounts, matches_error, matches_key};
 use super::skip_targets::read_pending;
 use crate::admin::validate::check_request;
-use crate::metrics;
 use crate::query::key_status;
 
 /// The most messages that one request retries.
@@ -66,14 +65,8 @@ impl DataOperations {
         let RetryRequest { only, dry_run, .. } = request;
         let deadline = Instant::now() + MAX_DURATION;
         let retry = Retry { data: Arc::clone(self), group: group.clone(), selection, only, deadline };
-        let operation = async move {
-            let result = retry.run(dry_run).await;
-            if !dry_run {
-                metrics::admin_operation("retry", &result);
-            }
-            result
-        };
-        self.tasks.run_detached((!dry_run).then_some(InDoubt::KeyRequest), operation).await
+        let operation = async move { retry.run(dry_run).await };
+        self.run_request("retry", dry_run, operation).await
     }
 }
 

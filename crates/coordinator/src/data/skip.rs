@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use rsc_actors::error::{CoordinatorError, InDoubt, Result};
+use rsc_actors::error::{CoordinatorError, Result};
 use rsc_group_core::{Group, ShardSet};
 use rsc_protocol::key_requests::KeyRequest;
 use rsc_protocol::keys::dead_letter_key;
@@ -24,7 +24,6 @@ use super::scan::{Budget, Scan, newest_id};
 use super::selection::{self, ErrorCounts};
 use super::skip_targets::{self, Target, Targets, read_pending};
 use crate::admin::validate::check_request;
-use crate::metrics;
 use crate::query::key_status;
 use crate::stream::dead_letter::Parsed;
 use crate::stream::groups::load_group;
@@ -88,14 +87,8 @@ impl DataOperations {
             dead_letter_key: dead_letter_key(group),
             deadline: Instant::now() + MAX_DURATION,
         };
-        let operation = async move {
-            let result = skip.run(&scope, request.dry_run).await;
-            if !request.dry_run {
-                metrics::admin_operation("skip", &result);
-            }
-            result
-        };
-        self.tasks.run_detached((!request.dry_run).then_some(InDoubt::KeyRequest), operation).await
+        let operation = async move { skip.run(&scope, request.dry_run).await };
+        self.run_request("skip", request.dry_run, operation).await
     }
 }
 

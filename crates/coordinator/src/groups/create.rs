@@ -15,7 +15,7 @@ use rsc_actors::storage::provision::{check_provision, denied, provision};
 use rsc_actors::storage::{Storage, seek};
 use rsc_group_core::resize::{migration_to_join, next_epoch};
 use rsc_group_core::{Command, Group, KeyOrder, Migration, ShardSet, check_timing};
-use rsc_protocol::admin::{CreateGroupRequest, CreateStreamRequest, CreateStreamResponse, GroupResponse};
+use rsc_protocol::admin::{CreateGroupRequest, CreateStreamRequest};
 use rsc_protocol::controls::{Controls, Position, Seek};
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::monitoring::EntryId;
@@ -135,7 +135,7 @@ impl CreatePlan {
 pub(crate) struct Created {
     pub(crate) groups: Vec<Group>,
     /// The stream's retention, unless the store has no messages.
-    retention: Option<Retention>,
+    pub(crate) retention: Option<Retention>,
 }
 
 /// Executes `plan` in a task that continues if the caller disconnects.
@@ -143,7 +143,8 @@ pub(crate) async fn create(admin: &Arc<GroupAdmin>, plan: CreatePlan) -> Result<
     let task_admin = Arc::clone(admin);
     let in_doubt = if plan.dry_run { None } else { InDoubt::creation(&plan.groups) };
     let operation = async move {
-        let result = lock_and_create(&task_admin, &plan).await;
+        let result =
+            task_admin.locks.locked(&plan.prefix, |token| create_locked(&task_admin, &plan, token)).await;
         if plan.dry_run {
             return result;
         }
@@ -162,33 +163,7 @@ pub(crate) async fn create(admin: &Arc<GroupAdmin>, plan: CreatePlan) -> Result<
     admin.tasks.run_detached(in_doubt, operation).await
 }
 
-pub(crate) fn stream_response(
-    prefix: &str,
-    created: &Created,
-    warnings: Vec<String>,
-) -> CreateStreamResponse {
-    let Created { groups, retention } = created;
-    CreateStreamResponse {
-        stream_prefix: prefix.to_owned(),
-        shard_count: groups.first().map_or(0, |group| group.shard_count),
-        metadata_version: groups.iter().map(|group| group.metadata_version).max().unwrap_or_default(),
-        consumer_groups: groups.iter().map(|group| group.key.consumer_group().to_owned()).collect(),
-        retention: *retention,
-        warnings,
-        dry_run: false,
-    }
-}
-
-pub(crate) fn group_response(created: &Created, warnings: Vec<String>) -> Result<GroupResponse> {
-    let group = created.groups.first().ok_or_else(CoordinatorError::internal)?;
-    Ok(GroupResponse { warnings, retention: created.retention, ..group.response() })
-}
-
-async fn lock_and_create(admin: &GroupAdmin, plan: &CreatePlan) -> Result<Created> {
-    admin.locks.locked(&plan.prefix, |token| async move { create_locked(admin, plan, &token).await }).await
-}
-
-async fn create_locked(admin: &GroupAdmin, plan: &CreatePlan, stream_token: &MutexToken) -> Result<Created> {
+async fn create_locked(admin: &GroupAdmin, plan: &CreatePlan, stream_token: MutexToken) -> Result<Created> {
     let failed = |error| CoordinatorError::store_logged(&error, "access a stream's settings", &plan.prefix);
     let (stored, others) = tokio::join!(
         admin.storage.store.stream_settings(&plan.prefix),
@@ -237,14 +212,14 @@ async fn create_locked(admin: &GroupAdmin, plan: &CreatePlan, stream_token: &Mut
         // A running retention pass has already read the index, and finds the new groups here.
         let keys = others.iter().map(|group| &group.key).chain(&plan.groups);
         settings.groups = keys.map(|key| key.consumer_group().to_owned()).collect();
-        stream_lock::renew(&admin.storage, &plan.prefix, stream_token).await?;
+        stream_lock::renew(&admin.storage, &plan.prefix, &stream_token).await?;
         admin.storage.store.set_stream_settings(&plan.prefix, Some(&settings)).await.map_err(failed)?;
     }
-    let reservations = match reserve_and_provision(admin, plan, stream_token, &template, &others).await {
+    let reservations = match reserve_and_provision(admin, plan, &stream_token, &template, &others).await {
         Ok(reservations) => reservations,
         Err(error) => {
             if is_new_stream && error.in_doubt().is_none() {
-                restore_settings(&admin.storage, &plan.prefix, stream_token, stored.as_ref()).await;
+                restore_settings(&admin.storage, &plan.prefix, &stream_token, stored.as_ref()).await;
             }
             return Err(error);
         }

@@ -24,7 +24,7 @@ use rsc_protocol::{GroupKey, ShardRef};
 use rsc_store::Progress;
 
 use self::controls::{ControlPlan, ControlRequest};
-use self::create::CreatePlan;
+use self::create::{CreatePlan, Created};
 use crate::admin::task::AdminTasks;
 use crate::admin::validate::{check_request, require_reason};
 use crate::admin::warnings;
@@ -63,9 +63,17 @@ impl GroupAdmin {
         let dry_run = request.dry_run;
         let start_position = request.start_position;
         let plan = CreatePlan::stream(&self.storage, stream_prefix, request)?;
-        let created = create::create(self, plan).await?;
-        let warnings = warnings::of_creation(&self.storage, &created.groups, start_position).await;
-        Ok(CreateStreamResponse { dry_run, ..create::stream_response(stream_prefix, &created, warnings) })
+        let Created { groups, retention } = create::create(self, plan).await?;
+        let warnings = warnings::of_creation(&self.storage, &groups, start_position).await;
+        Ok(CreateStreamResponse {
+            stream_prefix: stream_prefix.to_owned(),
+            shard_count: groups.first().map_or(0, |group| group.shard_count),
+            metadata_version: groups.iter().map(|group| group.metadata_version).max().unwrap_or_default(),
+            consumer_groups: groups.iter().map(|group| group.key.consumer_group().to_owned()).collect(),
+            retention,
+            warnings,
+            dry_run,
+        })
     }
 
     /// Creates a group, and its stream if this is the stream's first group.
@@ -80,9 +88,10 @@ impl GroupAdmin {
         let dry_run = request.dry_run;
         let start_position = request.start_position;
         let plan = CreatePlan::group(&self.storage, group, request)?;
-        let created = create::create(self, plan).await?;
-        let warnings = warnings::of_creation(&self.storage, &created.groups, start_position).await;
-        Ok(GroupResponse { dry_run, ..create::group_response(&created, warnings)? })
+        let Created { groups, retention } = create::create(self, plan).await?;
+        let warnings = warnings::of_creation(&self.storage, &groups, start_position).await;
+        let created = groups.first().ok_or_else(CoordinatorError::internal)?;
+        Ok(GroupResponse { dry_run, warnings, retention, ..created.response() })
     }
 
     /// Deletes a group and returns its final state. With `from_redis`, also removes its Redis consumer

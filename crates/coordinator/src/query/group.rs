@@ -86,14 +86,7 @@ impl Queries {
     /// # Errors
     /// Same as [`Self::metadata`].
     pub async fn snapshot(&self, group: &GroupKey) -> Result<GroupSnapshot> {
-        match self.catalog.presence(group).await? {
-            Presence::Healthy { group: found, now, invalid_mutex } => {
-                let blocked = blocked::write_blocker(&self.health, group, invalid_mutex).await;
-                Ok(self.snapshot_of(*found, now, blocked))
-            }
-            Presence::Unhealthy(error) => Err(error),
-            Presence::Absent(_) => Err(CoordinatorError::not_found(group)),
-        }
+        self.listed(group).await?.snapshot
     }
 
     /// Like [`Self::snapshot`], and then reads the retained keys of the paused shards without an owner.
