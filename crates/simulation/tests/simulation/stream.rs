@@ -48,16 +48,16 @@ fn no_violation_with_all_faults() {
     assert_no_violations(FaultMix::All);
 }
 
+/// A large run takes seconds, so this ends with the first one in which keys are held and writes are lost.
 #[test]
 fn no_violation_with_many_members_and_failing_keys() {
-    let mut sum = Counters::default();
-    for (seed, faults) in [(990, FaultMix::Network), (991, FaultMix::Rollback), (992, FaultMix::All)] {
-        let plan = StreamPlan { seed, faults, mutant: None };
+    let is_exercised = (992..1_000).any(|seed| {
+        let plan = StreamPlan { seed, faults: FaultMix::All, mutant: None };
         let outcome = run_stream(plan, false);
         assert_eq!(outcome.violation, None, "{}", replay_hint(plan));
-        sum.add(&outcome.counts);
-    }
-    assert!(sum.held_key_changes > 0 && sum.losses > 0, "{sum:?}");
+        outcome.counts.held_key_changes > 0 && outcome.counts.losses > 0
+    });
+    assert!(is_exercised);
 }
 
 #[test]

@@ -38,29 +38,27 @@ const ROUTING_LEASE_CASES: &[Case] = &[
 
 const KEY_ORDER_CASES: &[Case] = &[
     ("OlderLayoutAppended", "key-order", NoFaults, 2),
-    ("FencesNotRaised", "key-order", NoFaults, 9),
-    ("PreviousFenceNotRaised", "key-order", Crash, 14),
+    ("FencesNotRaised", "key-order", NoFaults, 8),
+    ("PreviousFenceNotRaised", "key-order", Crash, 4),
     ("RejectedSentLast", "key-order", NoFaults, 2),
     ("RemovedShardsNotMeasured", "key-order", NoFaults, 9),
-    ("SeekKeepsWatermark", "key-order", NoFaults, 7),
-    ("WatermarkIgnored", "key-order", NoFaults, 2),
+    ("SeekKeepsWatermark", "key-order", NoFaults, 8),
+    ("WatermarkIgnored", "key-order", NoFaults, 3),
     ("WaitingMessagesBuffered", "watermark-rises", NoFaults, 85),
 ];
 
 const HELD_KEY_CASES: &[Case] = &[
     ("UndeliveredNotWalked", "key-order", NoFaults, 3),
     ("CursorReadAgain", "key-order", NoFaults, 6),
-    ("FenceReadAfterWalk", "key-order", NoFaults, 3),
+    ("FenceReadAfterWalk", "key-order", NoFaults, 6),
     ("ScanLimitIgnored", "key-order", NoFaults, 7),
     ("NewestEpochHeld", "key-order", NoFaults, 3),
     ("EpochAdoptedFirst", "watermarks-match", NoFaults, 3),
+    ("AbsentHeldKeysKept", "watermarks-match", NoFaults, 3),
+    ("HeldKeysKnownByVersion", "watermarks-match", Rollback, 17),
 ];
 
-const LARGE_RUN_CASES: &[Case] = &[
-    ("FewKeysHeld", "other-keys-finish", NoFaults, 992),
-    ("HeldKeysKnownByVersion", "watermarks-match", Rollback, 990),
-    ("AbsentHeldKeysKept", "watermarks-match", NoFaults, 990),
-];
+const LARGE_RUN_CASES: &[Case] = &[("FewKeysHeld", "other-keys-finish", NoFaults, 992)];
 
 const RETAINED_KEY_CASES: &[Case] = &[
     ("RecordsIgnored", "one-handler", Network, 1_005),
