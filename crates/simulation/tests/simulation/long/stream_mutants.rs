@@ -78,7 +78,7 @@ const CONSUMER_CASES: &[Case] = &[
     ("NoDrainDeadline", "drain-ends", NoFaults, 1_053),
     ("OverdueKeyFreed", "overdue-key-waits", NoFaults, 1_002),
     ("SkipsLaterMessages", "handled-before-acknowledged", NoFaults, 1_000),
-    ("SkipsRunningMessage", "skip-waits", NoFaults, 1_000),
+    ("SkipsRunningMessage", "skip-waits", NoFaults, 1_019),
 ];
 
 /// Asserts that each mutant violates its invariant in one of the runs that are `is_suitable`.
