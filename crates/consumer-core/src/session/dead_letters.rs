@@ -66,6 +66,10 @@ impl DeadLetterWrite {
                 *overdraft = Overdraft::default();
                 self.report_stored(context)
             }
+            // Failures are stored side by side, so a measurement would miss the letters on their way.
+            (State::Adding, Err(error)) if error.is_out_of_memory() && self.task != Task::Skipper => {
+                self.add_past_limit(context, overdraft, error)
+            }
             (State::Adding, Err(error)) if error.is_out_of_memory() => {
                 context.send(self.task, Request::ReadDeadLetterMemory);
                 self.state = State::Measuring(error);
@@ -75,15 +79,26 @@ impl DeadLetterWrite {
                 if let Ok(Reply::UsedMemory(used)) = answer {
                     overdraft.observe_memory(used);
                 }
-                let bytes = self.letters.iter().map(|letter| letter.entry.size as u64).sum();
-                if !overdraft.try_charge(bytes) {
-                    return WriteProgress::Failed(rejection.clone());
-                }
-                self.add(context, State::AddingPastLimit)
+                let rejection = rejection.clone();
+                self.add_past_limit(context, overdraft, rejection)
             }
             (State::AddingPastLimit, Ok(_)) => self.report_stored(context),
             (_, Err(failure)) => WriteProgress::Failed(failure),
         }
+    }
+
+    /// Stores the letters although Redis is full, or fails with its `rejection` if the overdraft is used up.
+    fn add_past_limit(
+        &mut self,
+        context: &mut Context<'_>,
+        overdraft: &mut Overdraft,
+        rejection: RequestError,
+    ) -> WriteProgress {
+        let bytes = self.letters.iter().map(|letter| letter.entry.size as u64).sum();
+        if !overdraft.try_charge(bytes) {
+            return WriteProgress::Failed(rejection);
+        }
+        self.add(context, State::AddingPastLimit)
     }
 
     fn add(&mut self, context: &mut Context<'_>, state: State) -> WriteProgress {

@@ -16,6 +16,8 @@ pub(crate) struct Overdraft {
 impl Overdraft {
     /// Lowers the overdraft to what the server has grown by, because retention trims the originals.
     ///
+    /// No letter that was charged may still be on its way.
+    ///
     /// Only the server can tell. The originals may be on another one, and Redis frees a trimmed message only
     /// together with its neighbours.
     pub(crate) fn observe_memory(&mut self, used: u64) {
