@@ -1,4 +1,4 @@
-//! What a session knows of its entry in its shard's [fence](super::fence).
+//! A session's knowledge of its entry in its shard's [fence](super::fence).
 
 /// A session's entry in the fence of its shard.
 #[derive(Debug)]

@@ -105,7 +105,7 @@ fn check_queue(buffer: &Buffer, queue: &KeyQueue) {
     assert!(queue.parked.iter().map(|parked| parked.id).is_sorted(), "list: parked");
 }
 
-/// Checks that refreshing the changed keys gives the same reports as an index of all keys that is built anew.
+/// Checks that refreshing the changed keys gives the same reports as an index of all keys that is built from nothing.
 pub(in crate::schedule) fn check_index(buffer: &mut Buffer, now: Duration) {
     let describe = |buffer: &mut Buffer| {
         buffer.refresh_index(now, |_| false);

@@ -25,7 +25,7 @@ pub(super) enum RowId {
     FirstArrival,
 }
 
-/// What the reports say about a key, apart from its texts. No value changes with time alone.
+/// The facts that the reports have on a key, apart from its texts. No value changes with time alone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Row {
     /// The key's first unfinished message.

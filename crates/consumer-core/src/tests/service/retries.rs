@@ -1,4 +1,4 @@
-//! When a failing message is retried and when it is dead-lettered (protocol: "Retries").
+//! Tests when a failing message is retried and when it is dead-lettered (protocol: "Retries").
 
 use rsc_protocol::pending::KeyState;
 
