@@ -102,7 +102,7 @@ impl Unfinished {
 impl BlockedKeys {
     /// Adds up the reports, unless too few messages are pending for their keys to exceed the limit.
     ///
-    /// A former owner's report counts too, because a handoff does not mend a key. One that cannot be read
+    /// A former owner's report counts too, because a handoff does not fix a key. One that cannot be read
     /// does not.
     async fn read(messages: &dyn MessageStore, group: &Group, unfinished: &Unfinished) -> Self {
         let mut blocked = BlockedKeys::default();
