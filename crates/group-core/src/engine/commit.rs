@@ -68,7 +68,11 @@ fn build_write(txn: &GroupTxn<'_>, before: &Loaded, has_new_events: bool) -> Wri
     let invalid: &[String] = if txn.metadata_changed { &before.invalid_leases } else { &[] };
     let removed = txn.removed.iter().chain(invalid);
     let removed = removed.filter(|id| !txn.touched.contains(*id));
-    let add_history = (txn.version_bumped && has_new_events) || txn.transitions.iter().any(is_milestone);
+    // Thousands of held keys can finish one by one, which would push all other entries out of the history.
+    let only_changes_held_keys =
+        txn.transitions.is_empty() && group.ordering.key_watermark != before.group.ordering.key_watermark;
+    let add_history = (txn.version_bumped && has_new_events && !only_changes_held_keys)
+        || txn.transitions.iter().any(is_milestone);
     let is_large = |group: &Group| delta::is_large(group.members.len(), txn.context.settings.partial_writes);
     let needs_routing = txn.metadata_changed || before.unrouted_snapshot_len.is_some();
     let mut write = Write {

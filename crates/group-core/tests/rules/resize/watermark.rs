@@ -168,6 +168,7 @@ fn no_key_watermark_falls_until_a_seek() {
     hold(&mut fixture, 20, &[(1, 10), (2, 10)]);
     assert_eq!(fixture.group().metadata_version, version, "an outdated scan changes nothing");
     assert_eq!(hold(&mut fixture, 30, &[(1, 10)]), key_watermark(30, &[(1, 10)]));
+    assert_eq!(fixture.last_write().unwrap().history, None);
     let finished = ordering(&fixture).raise_to(20);
     raise(&mut fixture, &finished);
     assert_eq!(ordering(&fixture).key_watermark, key_watermark(30, &[(1, 20)]));
