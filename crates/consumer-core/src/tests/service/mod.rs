@@ -248,10 +248,12 @@ impl Service {
     fn take_step(&mut self, stream: usize, step: Step) {
         match step {
             Step::Tick if self.consumers[stream].wakes_at == self.now => {
-                drop(self.handle(stream, Event::Tick))
+                self.handle(stream, Event::Tick);
             }
             Step::Tick => {}
-            Step::Tell(event) => drop(self.handle(stream, event)),
+            Step::Tell(event) => {
+                self.handle(stream, event);
+            }
             Step::HandlerFree => self.ask(stream, false),
             Step::WakeHandler if self.consumers[stream].waiting_handlers > 0 => self.ask(stream, true),
             Step::WakeHandler => {}
