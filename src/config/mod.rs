@@ -22,7 +22,7 @@ pub(crate) use sections::{
     ServerConfig, ServerTlsConfig, StoreConfig, StreamsConfig, TelemetryConfig, UserConfig,
 };
 pub(crate) use users::{Role, is_hash};
-pub(crate) use values::{MASK, Network, RedisUrl};
+pub(crate) use values::{MASK, Network};
 
 /// The complete configuration, with one field per TOML table.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

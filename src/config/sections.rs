@@ -13,10 +13,11 @@ use rsc_process::logging::LogFormat;
 use rsc_protocol::audit::AuditSink;
 use rsc_protocol::instance::StoreType;
 use rsc_protocol::keys::DEFAULT_KEY_PREFIX;
+use rsc_redis::RedisUrl;
 use serde::{Deserialize, Serialize};
 
 use super::users::Role;
-use super::values::{Network, RedisUrl, Secret, listen_address, roles};
+use super::values::{Network, Secret, listen_address, masked_urls, redis_urls, roles};
 
 /// `[server]`: HTTP listener and shutdown.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -98,6 +99,7 @@ pub(crate) struct RedisConfig {
     ///
     /// Lists the standalone server, the cluster's seed nodes, or the sentinels. Credentials in a
     /// sentinel URL apply only to that sentinel, and a database applies to the master.
+    #[serde(serialize_with = "masked_urls", deserialize_with = "redis_urls")]
     pub(crate) urls: Vec<RedisUrl>,
     /// Master name, for mode `sentinel` only.
     pub(crate) sentinel_master: Option<String>,
@@ -122,10 +124,11 @@ pub(crate) struct RedisConfig {
 }
 
 impl Default for RedisConfig {
+    #[expect(clippy::expect_used, reason = "a constant; every test that loads the defaults parses it")]
     fn default() -> Self {
         RedisConfig {
             mode: RedisMode::Standalone,
-            urls: vec![RedisUrl::local()],
+            urls: vec!["redis://127.0.0.1:6379".parse().expect("the default URL is a Redis URL")],
             sentinel_master: None,
             username: None,
             password: None,

@@ -2,9 +2,9 @@
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
-use std::ops::Deref;
 
 use ipnet::IpNet;
+use rsc_redis::RedisUrl;
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -35,47 +35,23 @@ impl Serialize for Secret {
     }
 }
 
-/// A validated Redis URL. Its password is masked in output, and parse errors never echo it.
-#[derive(Clone, Debug, PartialEq)]
-pub(crate) struct RedisUrl(rsc_redis::RedisUrl);
-
-impl RedisUrl {
-    /// `redis://127.0.0.1:6379`.
-    #[expect(clippy::expect_used, reason = "a constant; every test that loads the defaults parses it")]
-    pub(crate) fn local() -> Self {
-        RedisUrl("redis://127.0.0.1:6379".parse().expect("the default URL is a Redis URL"))
-    }
-
-    /// `host:port`, or the path of a Unix socket.
-    pub(crate) fn address(&self) -> String {
-        self.endpoint().to_string()
-    }
+/// Serializes Redis URLs with their passwords masked.
+pub(crate) fn masked_urls<S: Serializer>(urls: &[RedisUrl], serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_seq(urls.iter().map(RedisUrl::to_string))
 }
 
-impl Deref for RedisUrl {
-    type Target = rsc_redis::RedisUrl;
+/// Deserializes Redis URLs. An error has the URL's index, and never echoes a password.
+pub(crate) fn redis_urls<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<RedisUrl>, D::Error> {
+    #[derive(Deserialize)]
+    #[serde(transparent)]
+    struct Item(#[serde(deserialize_with = "redis_url")] RedisUrl);
 
-    fn deref(&self) -> &Self::Target {
-        &self.0
-    }
+    let items = Vec::<Item>::deserialize(deserializer)?;
+    Ok(items.into_iter().map(|item| item.0).collect())
 }
 
-impl fmt::Display for RedisUrl {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(&self.0, formatter)
-    }
-}
-
-impl Serialize for RedisUrl {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_str(self)
-    }
-}
-
-impl<'de> Deserialize<'de> for RedisUrl {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        String::deserialize(deserializer)?.parse().map(RedisUrl).map_err(D::Error::custom)
-    }
+fn redis_url<'de, D: Deserializer<'de>>(deserializer: D) -> Result<RedisUrl, D::Error> {
+    String::deserialize(deserializer)?.parse().map_err(D::Error::custom)
 }
 
 /// Deserializes an IP address and port. Host names are rejected, so the result does not depend on

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use anyhow::Context;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use rsc_redis::RedisUrl;
 use toml_edit::{Array, Table, value};
 
 use super::acl::{self, Permissions};
@@ -12,7 +13,7 @@ use super::certificates;
 use super::directory::{Action, FileChange};
 use super::inputs::{self, Addresses, Application, Endpoint};
 use crate::auth::passwords;
-use crate::config::{Config, RedisConfig, RedisMode, RedisUrl, Role};
+use crate::config::{Config, RedisConfig, RedisMode, Role};
 
 pub(super) const CONFIG_FILE: &str = "rsc.toml";
 pub(super) const COORDINATOR_CA_FILE: &str = "coordinator-ca.crt";
@@ -302,7 +303,7 @@ pub(super) fn redis_variables(redis: &RedisConfig, user: &str, password: &str) -
 
 /// Returns the URL without the coordinators' login. The login for a sentinel is shared.
 fn client_url(url: &RedisUrl, mode: RedisMode) -> String {
-    let address = url.address();
+    let address = url.endpoint().to_string();
     let database = url.database();
     if matches!(url.endpoint(), rsc_redis::Endpoint::Unix(_)) {
         return format!(

@@ -135,7 +135,10 @@ pub(super) fn check_same_redis(arguments: &InitArguments, redis: &RedisConfig) -
     let is_configured = |server: &Endpoint| {
         let is_tls = server.scheme == REDIS_TLS_SCHEME;
         server.database == redis.database()
-            && redis.urls.iter().any(|url| url.address() == server.address() && url.is_tls() == is_tls)
+            && redis
+                .urls
+                .iter()
+                .any(|url| url.endpoint().to_string() == server.address() && url.is_tls() == is_tls)
     };
     let flag = if requested_mode(arguments)?.is_some_and(|mode| mode != redis.mode) {
         "--redis-mode"

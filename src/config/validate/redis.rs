@@ -1,10 +1,10 @@
 //! Validates the `[redis]` section.
 
 use rsc_protocol::instance::StoreType;
+use rsc_redis::RedisUrl;
 
 use super::validator::{ValidationResult, Validator};
 use crate::config::error::Origin;
-use crate::config::values::RedisUrl;
 use crate::config::{RedisConfig, RedisMode};
 
 const MAX_WAIT_REPLICAS: u64 = 10;

@@ -195,7 +195,7 @@ async fn check_seeds(redis: &RedisContext, nodes: &[RedisNode], report: &mut Rep
         return;
     }
     for url in &redis.config.redis.urls {
-        let address = url.address();
+        let address = url.endpoint().to_string();
         if nodes.iter().any(|node| node.address == address) {
             continue;
         }

@@ -44,7 +44,7 @@ pub(super) async fn check_configured_modes(redis: &RedisContext, report: &mut Re
     let configured = redis.config.redis.mode;
     let mut mismatch = false;
     for url in &redis.config.redis.urls {
-        let node = RedisNode { address: url.address(), role: NodeRole::Master };
+        let node = RedisNode { address: url.endpoint().to_string(), role: NodeRole::Master };
         let Ok(reply) = redis.admin.send_to_node(&node, redis::cmd("INFO").arg("server")).await else {
             continue;
         };
