@@ -20,7 +20,7 @@ pub use api::drain::{DrainBlocker, DrainStatus, ShardDeletion};
 pub use api::fences::Fences;
 pub use api::manifest::{Manifest, ManifestShard};
 pub use api::node_memory::{MemoryUsage, NodeMemory, RedisNodes, evicts_any_key};
-pub use api::pending::{KeyView, PendingEntry, PendingMessages, ShardPending};
+pub use api::pending::{KeyView, PendingMessages, ShardPending};
 pub use api::sample::{
     CounterOptions, CounterScope, GroupCounters, GroupSample, SampleOptions, ShardCounters, ShardSample,
     StreamSample,

@@ -173,10 +173,10 @@ impl Retry {
         };
         let ids: Vec<EntryId> = blocked.rows.values().filter(is_selected).map(|row| row.id).collect();
         for ids in ids.chunks(BATCH_SIZE) {
-            for (id, entry) in read_pending(&self.data, &self.group, shard, ids).await?.entries {
+            for (id, deliveries) in read_pending(&self.data, &self.group, shard, ids).await?.entries {
                 let row = blocked.rows.get(&id).filter(|_| !self.selection.is_empty());
                 let last_error = row.and_then(|row| row.last_error.clone());
-                targets.push(Target { id, deliveries: entry.deliveries, last_error });
+                targets.push(Target { id, deliveries, last_error });
             }
         }
         Ok(targets)

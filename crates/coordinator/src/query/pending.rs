@@ -164,7 +164,7 @@ async fn list_shard(
         };
         reported.values().filter(is_valid).map(from_report).collect()
     } else {
-        entries.iter().map(|(id, entry)| from_redis(*id, entry.deliveries)).collect()
+        entries.iter().map(|(id, deliveries)| from_redis(*id, *deliveries)).collect()
     };
     let mut blocked_keys = 0;
     if is_current {
@@ -176,14 +176,14 @@ async fn list_shard(
     keys.retain(|row| retained.find(row.id).is_none());
     let mut running = 0;
     for (id, member_id) in jobs {
-        let Some(entry) = entries.get(&id) else { continue };
+        let Some(&deliveries) = entries.get(&id) else { continue };
         let row = reported.get(&id).filter(|_| is_current);
         running += 1;
         keys.push(PendingKey {
             state: KeyState::Running,
             queue_length: row.map(|row| row.queue_length),
             retained_by: Some(member_id.to_owned()),
-            ..from_redis(id, row.map_or(entry.deliveries, |row| row.attempts).max(1))
+            ..from_redis(id, row.map_or(deliveries, |row| row.attempts).max(1))
         });
     }
     Ok(PendingResponse { pending: count, blocked_keys: blocked_keys.max(running), keys })

@@ -66,8 +66,8 @@ pub struct ShardPending {
     pub now_ms: u64,
     /// The number of all pending entries.
     pub count: u64,
-    /// The requested entries.
-    pub entries: BTreeMap<EntryId, PendingEntry>,
+    /// The delivery count of each requested entry that is pending.
+    pub entries: BTreeMap<EntryId, u64>,
     /// The last valid report, which may be from a former owner.
     pub report: Option<ShardReport>,
     /// The messages that the shard's owner is asked to skip. They may no longer be pending.
@@ -89,11 +89,4 @@ pub struct KeyView {
     pub newest_pending: Option<EntryId>,
     /// The requests to skip the key's backlog that have not ended.
     pub backlog_requests: Vec<BacklogRequest>,
-}
-
-/// One row of `XPENDING`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct PendingEntry {
-    /// The delivery count.
-    pub deliveries: u64,
 }

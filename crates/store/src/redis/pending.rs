@@ -15,7 +15,7 @@ use super::RedisStore;
 use super::fences::damaged_fence;
 use super::reply::{bytes, list, number, optional, parse_id, row, unexpected};
 use super::scripts::SCRIPTS;
-use crate::api::pending::{KeyView, PendingEntry, PendingMessages, ShardPending};
+use crate::api::pending::{KeyView, PendingMessages, ShardPending};
 use crate::api::types::StoreError;
 
 #[async_trait]
@@ -36,12 +36,12 @@ impl PendingMessages for RedisStore {
         ];
         arguments.extend(ids.iter().map(EntryId::to_string));
         let reply = self.run_bulk(&SCRIPTS.pending, &[&key, &mailbox], &arguments).await?;
-        let [now, count, entries, report, skips] = row(reply)?;
+        let [now, count, entries, report, requests] = row(reply)?;
         let parse_entry = |entry| {
             let [id, deliveries] = row(entry)?;
-            Ok((parse_id(id)?, PendingEntry { deliveries: number(deliveries)? }))
+            Ok((parse_id(id)?, number(deliveries)?))
         };
-        let requests = parse_requests(&String::from_utf8_lossy(&bytes(skips)?));
+        let requests = parse_requests(&String::from_utf8_lossy(&bytes(requests)?));
         let skips = requests.into_iter().filter_map(|request| match request {
             KeyRequest::Skip { id, .. } => Some(id),
             KeyRequest::Retry { .. } | KeyRequest::SkipBacklog(_) => None,

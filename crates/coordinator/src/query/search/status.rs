@@ -103,7 +103,7 @@ async fn add_deliveries_in(
     for row in rows {
         let id = row.message.id;
         let status = &mut row.status;
-        let Some(entry) = pending.entries.get(&id) else {
+        let Some(&deliveries) = pending.entries.get(&id) else {
             if !acknowledged.contains(&id) && !status.is_deleted {
                 status.state = Some(MessageState::Unread);
             }
@@ -119,8 +119,8 @@ async fn add_deliveries_in(
         status.attempts = Some(match own_report {
             Some(row) if is_current => row.attempts,
             // Redis counts the read of a message that has not reached a handler.
-            _ if status.blocked_by.is_some() && entry.deliveries <= 1 => 0,
-            _ => entry.deliveries,
+            _ if status.blocked_by.is_some() && deliveries <= 1 => 0,
+            _ => deliveries,
         });
     }
     Ok(())

@@ -1,10 +1,10 @@
--- Reads a group's pending entries, with its report and its skips (protocol: "Blocked keys"). It
+-- Reads a group's pending entries, with its report and its requests (protocol: "Blocked keys"). It
 -- writes nothing and copies no payload.
 -- KEYS: 1 shard stream, 2 the group's mailbox
 -- ARGV: 1 group, 2 the size limit of a report, 3 that of the requests, then IDs. Without IDs, it reads
 -- the oldest entries.
--- Returns { time in ms, number of pending entries, entries, report or nil, the requests to skip a
--- message }. Each entry is { ID, delivery count }.
+-- Returns { time in ms, number of pending entries, entries, report or nil, requests }. Each entry is
+-- { ID, delivery count }.
 local OLDEST_ENTRIES = 10
 
 local shard, mailbox, group = KEYS[1], KEYS[2], ARGV[1]
@@ -41,8 +41,4 @@ for i = 4, #ARGV do
   add_entries(ARGV[i], ARGV[i], 1)
 end
 
-local skips = {}
-for request in string.gmatch(mailbox_field('requests', ARGV[3]) or '', 'message:[^ ]+') do
-  skips[#skips + 1] = request
-end
-return { time_ms(), summary[1], entries, report, table.concat(skips, ' ') }
+return { time_ms(), summary[1], entries, report, mailbox_field('requests', ARGV[3]) or '' }
