@@ -63,7 +63,7 @@ pub(super) struct Reader {
     /// Whether the next read is the first one or follows one that returned messages.
     expects_messages: bool,
     /// The last failure, if nothing has succeeded since.
-    last_error: Option<ErrorKind>,
+    last_error: Option<RequestError>,
     /// All pending messages up to this ID were read by us or seen in a full scan.
     known_up_to: EntryId,
     /// The last ID that a read has returned. Redis returns it again only if it has lost that read.
@@ -112,13 +112,6 @@ enum State {
         since: Duration,
     },
     CheckingAwaited(AwaitedCheck),
-}
-
-/// The part of a failure that tells a new problem from a repeated one.
-#[derive(Debug, PartialEq, Eq)]
-enum ErrorKind {
-    Unavailable,
-    Rejected { code: String },
 }
 
 /// A way to load messages.
@@ -691,12 +684,8 @@ impl Reader {
         if context.lease().phase != Phase::Reading {
             return;
         }
-        let kind = match failure.code() {
-            Some(code) => ErrorKind::Rejected { code: code.to_owned() },
-            None => ErrorKind::Unavailable,
-        };
-        let is_repeat = self.last_error.as_ref() == Some(&kind);
-        self.last_error = Some(kind);
+        let is_repeat = self.last_error.as_ref().is_some_and(|last| last.code() == failure.code());
+        self.last_error = Some(failure.clone());
         context.report_failure(Work::Read, failure, is_repeat);
         let delay = context.consumer.random.spread(self.backoff.next_delay());
         self.state = State::BackingOff { until: context.now + delay };
