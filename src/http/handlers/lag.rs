@@ -3,8 +3,8 @@
 use actix_web::web::Data;
 use actix_web::{HttpRequest, HttpResponse};
 use rsc_coordinator::diagnostics;
-use rsc_protocol::ErrorCode;
 use rsc_protocol::lag::RepairRequest;
+use rsc_protocol::{ErrorCode, GroupKey};
 
 use super::monitoring::add_message_data_if_allowed;
 use crate::auth::Streams;
@@ -36,12 +36,8 @@ pub(crate) async fn list(
         if shows_message_data {
             list.memory_problems = coordinator.lag().memory_problems_with_keys(&includes);
             for lag in &mut list.groups {
-                diagnostics::add_message_data(
-                    &coordinator,
-                    &lag.stream_prefix,
-                    &lag.consumer_group,
-                    &mut lag.problems,
-                );
+                let Ok(key) = GroupKey::new(&lag.stream_prefix, &lag.consumer_group) else { continue };
+                diagnostics::add_message_data(&coordinator, &key, &mut lag.problems);
             }
         }
         Ok(list)

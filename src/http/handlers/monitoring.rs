@@ -68,12 +68,8 @@ pub(crate) async fn groups(
             diagnostics::group_list(&coordinator, &query, &|stream| streams.allows(stream)).await?;
         if shows_message_data {
             for group in &mut list.groups {
-                diagnostics::add_message_data(
-                    &coordinator,
-                    &group.stream_prefix,
-                    &group.consumer_group,
-                    &mut group.problems,
-                );
+                let Ok(key) = GroupKey::new(&group.stream_prefix, &group.consumer_group) else { continue };
+                diagnostics::add_message_data(&coordinator, &key, &mut group.problems);
             }
         }
         Ok(list)
@@ -130,12 +126,7 @@ pub(super) fn add_message_data_if_allowed(
     problems: &mut [Problem],
 ) {
     if may_see_messages(request, state) {
-        diagnostics::add_message_data(
-            &state.coordinator,
-            group.stream_prefix(),
-            group.consumer_group(),
-            problems,
-        );
+        diagnostics::add_message_data(&state.coordinator, group, problems);
     }
 }
 
