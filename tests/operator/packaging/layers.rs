@@ -33,7 +33,8 @@ fn check(folder: &str, prefix: &str, layers: &[String]) {
         else {
             continue;
         };
-        for rest in read(&file).split(prefix).skip(1).filter(|_| !path.contains("tests")) {
+        let is_test_code = path.contains("tests") || path.contains("simulation/");
+        for rest in read(&file).split(prefix).skip(1).filter(|_| !is_test_code) {
             let name = rest
                 .split(|character: char| !character.is_alphanumeric() && character != '_')
                 .next()
