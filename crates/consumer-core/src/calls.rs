@@ -22,13 +22,9 @@ use crate::model::settings::BatchLimits;
 use crate::model::stored_attempts::StoredAttempts;
 use crate::schedule::{Disposition, StoredCount};
 use crate::session::{self, Session, Sessions};
-use crate::shared::attempt::{Attempt, IMMEDIATELY, Next, OutcomeScope, REQUEUE_DELAY};
+use crate::shared::attempt::{Attempt, CANCELLATION_GRACE, IMMEDIATELY, Next, OutcomeScope, REQUEUE_DELAY};
 use crate::shared::process::OverdueMessage;
 use crate::shared::step::Step;
-
-/// How long a handler may take to end once it has been asked to. Until then, it keeps its place among the
-/// `concurrency` handlers, so that its cleanup does not run beside one call too many.
-pub(crate) const CANCELLATION_GRACE: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
 pub(crate) struct Calls {

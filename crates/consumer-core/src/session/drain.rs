@@ -10,11 +10,11 @@ use super::context::Context;
 use super::fence;
 use super::handoff::Handoff;
 use super::reader::Reader;
-use crate::calls::CANCELLATION_GRACE;
 use crate::interface::notice::{Notice, Work};
 use crate::interface::request::{Answer, Request};
 use crate::model::ids::Task;
 use crate::model::lease::{Phase, SessionEnd};
+use crate::shared::attempt::CANCELLATION_GRACE;
 use crate::shared::step::RECHECK_INTERVAL;
 
 /// How long a handoff waits for acknowledgements once no handler is running.

@@ -18,6 +18,9 @@ use crate::schedule::{
 
 /// The delay before a message is delivered again after an attempt that did not fail.
 pub(crate) const REQUEUE_DELAY: Duration = Duration::from_millis(100);
+/// How long a handler may take to end once it has been asked to. Until then, it keeps its place among the
+/// `concurrency` handlers, so that its cleanup does not run beside one call too many.
+pub(crate) const CANCELLATION_GRACE: Duration = Duration::from_secs(1);
 /// The delay before a dead letter is sent again when Redis has not answered.
 const RESEND_DELAY: Duration = Duration::from_secs(1);
 /// The error of an attempt that ended with a crash of another process.
