@@ -73,7 +73,7 @@ pub(crate) async fn skip(client: &Client, screen: &Screen, arguments: &SkipArgum
         (Some(backlog), _) => describe_backlog(&response, backlog, *discard),
         (None, []) => Outcome {
             is_empty: true,
-            ..Outcome::line("no blocked message matches; see rsc pending".to_owned())
+            ..Outcome::line("no blocked message matches; see rsc pending, or use --shard and --id".to_owned())
         },
         (None, [message]) if selection.is_empty() => describe_one(group, &response, message),
         (None, _) => describe_selected(group, &response),
@@ -141,7 +141,7 @@ fn describe_one(
             "- the skip takes effect when member {owner:?} has no handler running for it, unless that attempt \
              succeeds; restart a member that hangs"
         ),
-        None => "- the skip takes effect with the shard's next owner".to_owned(),
+        None => "- the skip takes effect with the shard's next owner; resume a paused shard".to_owned(),
     }));
     if let Some(id) = message.dead_letter_id {
         let redrive = shell_command("dlq redrive", &[stream, group, &id.to_string()], "");
@@ -174,7 +174,7 @@ fn describe_selected(GroupArguments { stream, group }: &GroupArguments, response
     }
     if waiting > 0 {
         lines.push(format!(
-            "- {waiting} pending until the shard's owner has no handler running for them; restart a member that hangs"
+            "- {waiting} pending until the shard's owner skips them; resume a paused shard, or restart a member that hangs"
         ));
     }
     if *remaining > 0 {
