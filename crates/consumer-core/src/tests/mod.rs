@@ -7,7 +7,7 @@ mod idle;
 mod requests;
 mod service;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use rsc_protocol::key_list::KeyPage;
@@ -41,6 +41,8 @@ struct Fixture {
     /// The memory of a Redis that is full. Each message then has 1 MiB, and each batch of dead letters adds that.
     full_at: Option<u64>,
     acknowledged: Vec<u64>,
+    /// The messages that are no longer pending in a session's shard. All shards have the same IDs.
+    finished: BTreeMap<SessionId, BTreeSet<EntryId>>,
     requests: Vec<KeyRequest>,
     key_list: KeyPages,
     /// The messages that a former owner has left pending.
@@ -99,6 +101,7 @@ impl World {
             dead_letters: Vec::new(),
             full_at: None,
             acknowledged: Vec::new(),
+            finished: BTreeMap::new(),
             requests: Vec::new(),
             key_list: std::mem::take(&mut self.key_list),
             pending: std::mem::take(&mut self.pending),
@@ -214,6 +217,7 @@ impl Fixture {
     }
 
     fn reply(&mut self, session: SessionId, request: &Request) -> Reply {
+        let finished = self.finished.entry(session).or_default();
         match request {
             Request::AsOwner(check, step) => {
                 self.owners.insert(session, format!("{}:{}", check.name, check.new_count));
@@ -221,6 +225,7 @@ impl Fixture {
                     OwnerStep::TakeOver => Reply::Records(RetainedKeys::default()),
                     OwnerStep::Acknowledge(ids) => {
                         self.acknowledged.extend(ids.iter().map(|id| id.milliseconds));
+                        finished.extend(ids.iter());
                         Reply::Done
                     }
                     OwnerStep::StoreReport { report, pages } => {
@@ -244,6 +249,7 @@ impl Fixture {
                 Reply::Read { has_unread: entries.len() == *count, entries, check: Ok(check) }
             }
             Request::Claim(messages) => {
+                finished.retain(|finished_id| messages.iter().all(|(id, _)| id != finished_id));
                 self.pending.retain(|row| messages.iter().all(|(id, _)| *id != row.id));
                 Reply::Entries(messages.iter().map(|(id, _)| self.entry(id.milliseconds as usize)).collect())
             }
@@ -259,10 +265,10 @@ impl Fixture {
                     .push(letters.iter().map(|letter| letter.entry.position.milliseconds).collect());
                 Reply::Done
             }
-            Request::CountPending => Reply::PendingCount(self.read - self.acknowledged.len().min(self.read)),
+            Request::CountPending => Reply::PendingCount(self.read.saturating_sub(finished.len())),
             Request::LookUpPending(ids) => {
                 let row = |id: &EntryId| PendingEntry { id: *id, consumer: String::new(), idle: 0, count: 1 };
-                let pending = ids.iter().filter(|id| !self.acknowledged.contains(&id.milliseconds));
+                let pending = ids.iter().filter(|id| !finished.contains(id));
                 Reply::Pending(pending.map(row).collect())
             }
             Request::UpdateRecord(_) => Reply::RecordExisted(true),
