@@ -202,3 +202,15 @@ fn retries_that_wait_for_a_handler_are_not_reported() {
     world.wait(consumer, 60 * SECOND);
     assert_eq!(world.settled_report(consumer).handlers_taken, None);
 }
+
+#[test]
+fn failure_is_known_before_the_next_report() {
+    let mut world = World::default();
+    let consumer = world.start("a");
+    world.fail(consumer);
+
+    let fixture = &world.consumers[&consumer];
+    let session = *fixture.owners.keys().next().unwrap();
+    let oldest = fixture.core.oldest_failure(session).map(|failed| failed.id);
+    assert_eq!(oldest, Some(fixture.entry(1).position));
+}

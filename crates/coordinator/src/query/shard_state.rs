@@ -15,7 +15,7 @@ pub(crate) fn shard_rows(snapshot: &GroupSnapshot) -> Vec<ShardRow> {
     classify(snapshot, |owner| Deadlines::of(snapshot, owner).free_at)
 }
 
-/// Like [`shard_rows`], but returns only the states.
+/// Returns the state of each of the group's shards.
 pub fn shard_states(snapshot: &GroupSnapshot) -> impl Iterator<Item = ShardState> {
     classify(snapshot, |_| None).into_iter().map(|row| row.state)
 }

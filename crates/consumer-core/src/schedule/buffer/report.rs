@@ -133,9 +133,11 @@ impl Buffer {
     pub(crate) fn oldest_failure(&self) -> Option<FailedMessage> {
         let failing = pending::KeyState::Failing;
         let waiting = self.index.by_state(failing).take_while(|(_, row)| row.state == failing);
-        let oldest_waiting = waiting.filter_map(|(row_id, _)| self.queue_for_row(row_id)?.failed()).take(1);
-        let running = self.queues_in_call().filter_map(|(_, queue)| queue.failed());
-        oldest_waiting.chain(running).min_by_key(|failed| failed.id)
+        let waiting = waiting.filter_map(|(row_id, _)| self.queue_for_row(row_id));
+        let oldest_unchanged = waiting.filter(|queue| !queue.is_changed).take(1);
+        // The index does not know yet what has become of these.
+        let changed = self.changed.iter().chain(&self.in_call).filter_map(|id| self.queues.get(id));
+        oldest_unchanged.chain(changed).filter_map(KeyQueue::failed).min_by_key(|failed| failed.id)
     }
 
     /// Returns some of the messages that have failed or wait for another attempt: the oldest ones, and a page
