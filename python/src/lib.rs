@@ -25,6 +25,12 @@ mod producer;
 mod settings;
 mod validity;
 
+/// Messages are allocated on one thread and freed on another, which is slow with glibc's allocator.
+/// Python and other native modules keep their own allocators.
+#[cfg(target_os = "linux")]
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 #[pyo3::pymodule(gil_used = true)]
 mod _native {
     #[pymodule_export]

@@ -30,6 +30,10 @@ use std::time::Duration;
 
 use clap::{Parser, Subcommand};
 
+/// The allocator that the client's guide recommends.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 #[derive(Parser)]
 #[command(about, version)]
 struct Arguments {
