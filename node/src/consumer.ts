@@ -130,8 +130,8 @@ export class Consumer<T = unknown> implements AsyncDisposable {
     if (typeof handler !== "function") throw new TypeError("handler must be a function");
     if (this.#running) throw new ClosedError("a consumer can run only once");
     const log = new ClientLog(this.#options.logger, this.stream, this.group);
-    const receiver: Receiver = (sidecar, deliveries, signal) => {
-      const messages = deliveries.map((delivery) => decode<T>(delivery, signal));
+    const receiver: Receiver = (sidecar, deliveries, call) => {
+      const messages = deliveries.map((delivery) => decode<T>(delivery, call));
       return this.#handle(sidecar, log, handler, toArgument(messages));
     };
     const afterDrain = handleSignals ? stopOnSignals(() => this.stop(), log) : undefined;
@@ -199,8 +199,10 @@ export class Consumer<T = unknown> implements AsyncDisposable {
     });
   }
 
-  #scopeOf({ shard, key, keyBytes }: Message<T>): Scope {
-    const isOrderedByShard = this.#options.order === "shard" || keyBytes === null;
+  #scopeOf(message: Message<T>): Scope {
+    const { shard, key } = message;
+    const hasKey = key !== "" || message.keyBytes !== null;
+    const isOrderedByShard = this.#options.order === "shard" || !hasKey;
     return { stream: this.stream, group: this.group, shard, key: isOrderedByShard ? null : key };
   }
 }

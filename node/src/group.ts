@@ -126,7 +126,7 @@ export class Group<T = unknown> implements AsyncDisposable {
     rejectUnknown(unknown);
     if (!Number.isSafeInteger(limit) || limit < 1) throw new ConfigError("limit must be a positive integer");
     const deliveries = await this.#call<Delivery[]>(key, { deadLetters: { limit } });
-    return deliveries.map((delivery) => decode<T>(delivery, new AbortController().signal));
+    return deliveries.map((delivery) => decode<T>(delivery, new AbortController()));
   }
 
   /**

@@ -74,44 +74,91 @@ export interface Delivery {
   tracestate: string | null;
 }
 
-export function decode<T>(delivery: Delivery, signal: AbortSignal): Message<T> {
-  const { id, key, keyBase64, shard, deliveries, fencingToken, fields, binaryFields } = delivery.message;
-  const textKeyBytes = key === null ? null : Buffer.from(key);
-  const keyBytes = keyBase64 === undefined ? textKeyBytes : Buffer.from(keyBase64, "base64");
-  const text = (name: string) => {
+/** Provides a message's signal. It is read only when the handler asks for it. */
+export interface SignalSource {
+  readonly signal: AbortSignal;
+}
+
+export function decode<T>(delivery: Delivery, call: SignalSource): Message<T> {
+  return new ReceivedMessage<T>(delivery, call);
+}
+
+/** Computes on demand the properties that are costly, and that few handlers read. */
+class ReceivedMessage<T> implements Message<T> {
+  /** Each message gets these as its own properties, or `{ ...message }` would leave them out. */
+  static readonly #getters = ["keyBytes", "signal", "publishedAt", "fields"].map((name) => {
+    const { get } = Object.getOwnPropertyDescriptor(this.prototype, name)!;
+    return { name, descriptor: { get, enumerable: true, configurable: true } };
+  });
+
+  readonly key: string;
+  readonly data!: T;
+  readonly id: string;
+  readonly shard: number;
+  readonly deliveryCount: number;
+  readonly fencingToken: number | null;
+  readonly lastError: string | null;
+  readonly traceparent: string | null;
+  readonly tracestate: string | null;
+  readonly #raw: Delivery["message"];
+  readonly #call: SignalSource;
+  #keyBytes: Uint8Array | undefined;
+  #publishedAt: Date | undefined;
+
+  constructor(delivery: Delivery, call: SignalSource) {
+    const raw = delivery.message;
+    this.#raw = raw;
+    this.#call = call;
+    this.key = raw.key ?? this.keyBytes?.toString() ?? "";
+    this.id = raw.id;
+    this.shard = raw.shard;
+    this.deliveryCount = raw.deliveries;
+    this.fencingToken = raw.fencingToken;
+    this.lastError = delivery.lastError;
+    this.traceparent = delivery.traceparent;
+    this.tracestate = delivery.tracestate;
+    for (const { name, descriptor } of ReceivedMessage.#getters)
+      Object.defineProperty(this, name, descriptor);
+    try {
+      this.data = json.parse(this.text("data")) as T;
+    } catch (error) {
+      // The parser's error quotes the data, which must not reach the log.
+      const invalid = `the field "data" of message ${raw.id} is not valid JSON`;
+      const get = () => {
+        throw new DecodeError(error instanceof DecodeError ? error.message : invalid);
+      };
+      Object.defineProperty(this, "data", { get, enumerable: false });
+    }
+  }
+
+  get keyBytes(): Uint8Array | null {
+    const { key, keyBase64 } = this.#raw;
+    if (keyBase64 !== undefined) this.#keyBytes ??= Buffer.from(keyBase64, "base64");
+    else if (key !== null) this.#keyBytes ??= Buffer.from(key);
+    return this.#keyBytes ?? null;
+  }
+
+  get signal(): AbortSignal {
+    return this.#call.signal;
+  }
+
+  get publishedAt(): Date {
+    this.#publishedAt ??= new Date(Number.parseInt(this.id));
+    return this.#publishedAt;
+  }
+
+  get fields(): Record<string, Uint8Array> {
+    const { fields, binaryFields } = this.#raw;
+    return Object.fromEntries([...toBytes(fields, "utf8"), ...toBytes(binaryFields, "base64")]);
+  }
+
+  /** It is no method, so that a handler can destructure it. */
+  readonly text = (name: string): string => {
+    const { fields, binaryFields } = this.#raw;
     if (Object.hasOwn(fields, name)) return fields[name]!;
     const problem = Object.hasOwn(binaryFields, name) ? "is not UTF-8" : "is missing";
-    throw new DecodeError(`the field "${name}" of message ${id} ${problem}`);
+    throw new DecodeError(`the field "${name}" of message ${this.id} ${problem}`);
   };
-  const message = {
-    key: key ?? keyBytes?.toString() ?? "",
-    keyBytes,
-    data: undefined as T,
-    signal,
-    id,
-    publishedAt: new Date(Number.parseInt(id)),
-    shard,
-    deliveryCount: deliveries,
-    fencingToken,
-    lastError: delivery.lastError,
-    traceparent: delivery.traceparent,
-    tracestate: delivery.tracestate,
-    get fields() {
-      return Object.fromEntries([...toBytes(fields, "utf8"), ...toBytes(binaryFields, "base64")]);
-    },
-    text,
-  };
-  try {
-    message.data = json.parse(text("data")) as T;
-  } catch (error) {
-    // The parser's error quotes the data, which must not reach the log.
-    const invalid = `the field "data" of message ${id} is not valid JSON`;
-    const get = () => {
-      throw new DecodeError(error instanceof DecodeError ? error.message : invalid);
-    };
-    Object.defineProperty(message, "data", { get, enumerable: false });
-  }
-  return message;
 }
 
 function toBytes(fields: Record<string, string>, encoding: "utf8" | "base64") {

@@ -64,6 +64,6 @@ function nextDelivery<T>(handled: Handled<T>, signal: AbortSignal): Message<T> {
   });
   const content = encode({ key, fields: Object.fromEntries(fields) });
   const message = { ...content, id, shard, deliveries: handled.deliveryCount, fencingToken };
-  const copy = decode<T>({ message, lastError: null, traceparent, tracestate }, signal);
-  return Object.assign(copy, { keyBytes });
+  const copy = decode<T>({ message, lastError: null, traceparent, tracestate }, { signal });
+  return Object.defineProperty(copy, "keyBytes", { value: keyBytes });
 }

@@ -9,7 +9,8 @@ import { setImmediate as nextTurn, setTimeout as sleep } from "node:timers/promi
 import { findProgram } from "./binary.js";
 import * as errors from "./errors.js";
 import { type ClientLog, parseLine, route } from "./log.js";
-import type { Delivery } from "./message.js";
+import type { Delivery, SignalSource } from "./message.js";
+import { Outbox } from "./outbox.js";
 import { CAN_HOLD_WILLS, checkRuntime } from "./runtime.js";
 import type { Health } from "./types.js";
 
@@ -21,14 +22,11 @@ const CONNECTION_VARIABLE = /^RSC_(COORDINATOR|REDIS_|TOKEN|USER|PASSWORD)/;
 /** systemd sets these for the descriptors of this process. */
 const SOCKET_VARIABLE = /^LISTEN_/;
 const STANDARD_ERROR = 2;
-const NEWLINE = 10;
-/** A test runner's fake timers replace the one in `process`. */
-const { nextTick } = process;
 
 export type Outcome = "done" | { failed: string } | { permanent: string } | { declined: number };
 
 /** Handles the messages of one call. It never rejects. */
-export type Receiver = (sidecar: Sidecar, deliveries: Delivery[], signal: AbortSignal) => Promise<Outcome>;
+export type Receiver = (sidecar: Sidecar, deliveries: Delivery[], call: SignalSource) => Promise<Outcome>;
 
 interface Failure {
   class: string;
@@ -41,9 +39,25 @@ type Event =
   | { type: "call"; call: number; client: number; deliveries: Delivery[] }
   | { type: "abort"; call: number; isTimeout: boolean; reason: string };
 
-interface Call {
-  controller: AbortController;
-  hasStarted: boolean;
+/** One call of a handler. It creates its signal on demand, because that costs more than a quick handler. */
+class Call {
+  hasStarted = false;
+  #controller: AbortController | undefined;
+
+  /** It is already aborted if it is first read after {@link abort}. */
+  get signal(): AbortSignal {
+    this.#controller ??= new AbortController();
+    return this.#controller.signal;
+  }
+
+  get isAborted(): boolean {
+    return this.#controller?.signal.aborted ?? false;
+  }
+
+  abort(reason: Error): void {
+    this.#controller ??= new AbortController();
+    this.#controller.abort(reason);
+  }
 }
 
 interface Request {
@@ -68,6 +82,7 @@ export class Sidecar {
   error: errors.SidecarError | undefined;
   readonly #child: ChildProcess;
   readonly #socket: Socket | undefined;
+  readonly #outbox: Outbox;
   readonly #stderr: Socket | undefined;
   /** Closing it executes the wills of a dead child. Reading it would too, and so would a failed write. */
   readonly #wills: Socket | undefined;
@@ -86,6 +101,7 @@ export class Sidecar {
     this.#child = child;
     // None of them exists if the process has run out of files.
     this.#socket = (child.stdio?.[3] ?? undefined) as Socket | undefined;
+    this.#outbox = new Outbox(this.#socket);
     this.#stderr = (child.stderr ?? undefined) as Socket | undefined;
     this.#wills = (child.stdin ?? undefined) as Socket | undefined;
     // Node would close `stdin` as soon as the child exits, while handlers may still be running.
@@ -120,13 +136,7 @@ export class Sidecar {
 
   /** Sends a line, together with the others of this tick. The callers limit how many are unanswered. */
   send(type: string, body: object): void {
-    const socket = this.#socket;
-    if (!socket?.writable) return;
-    if (!socket.writableCorked) {
-      socket.cork();
-      nextTick(() => socket.uncork());
-    }
-    socket.write(`${JSON.stringify({ [type]: body })}\n`);
+    this.#outbox.send(`${JSON.stringify({ [type]: body })}\n`);
   }
 
   async health(client: number): Promise<Health> {
@@ -189,7 +199,7 @@ export class Sidecar {
       route({ level: "error", message: "the rsc child process has failed", fields }, [...this.#logs]);
     }
     if (Sidecar.#shared === this) Sidecar.#shared = undefined;
-    for (const { controller } of this.#calls.values()) controller.abort(error);
+    for (const call of this.#calls.values()) call.abort(error);
     for (const request of this.#requests.values()) request.reject(error);
     this.#requests.clear();
     this.#closeIfUnused();
@@ -211,27 +221,32 @@ export class Sidecar {
         // A call that has not started is declined instead, so that it does not count as a failure.
         if (call.hasStarted) this.send("aborted", { call: event.call });
         const { isTimeout, reason } = event;
-        call.controller.abort(
-          isTimeout ? new DOMException(reason, "TimeoutError") : new errors.ShardLostError(reason),
-        );
+        call.abort(isTimeout ? new DOMException(reason, "TimeoutError") : new errors.ShardLostError(reason));
       }
     }
   }
 
   #call(id: number, deliveries: Delivery[], receiver: Receiver | undefined): void {
-    const call = { controller: new AbortController(), hasStarted: false };
-    const { signal } = call.controller;
+    const call = new Call();
     this.#calls.set(id, call);
     // After a blocked event loop, the call's abort may be among the lines that have yet to be read.
     setImmediate(async () => {
       call.hasStarted = true;
-      const outcome =
-        receiver && !signal.aborted ? await receiver(this, deliveries, signal) : { declined: 0 };
+      const outcome = receiver && !call.isAborted ? await receiver(this, deliveries, call) : { declined: 0 };
       this.#calls.delete(id);
-      this.send("ended", { call: id, outcome });
+      // A crash counts against each call whose end the child has not read. Only a first attempt can afford that.
+      if (outcome === "done" && deliveries.every(isFirstAttempt)) {
+        this.#outbox.collect(`{"ended":{"call":${id},"outcome":"done"}}\n`);
+      } else {
+        this.send("ended", { call: id, outcome });
+      }
       this.#closeIfUnused();
     });
   }
+}
+
+function isFirstAttempt({ message }: Delivery): boolean {
+  return message.deliveries === 1;
 }
 
 function spawnChild(program: string): ChildProcess {
@@ -247,16 +262,13 @@ function spawnChild(program: string): ChildProcess {
 }
 
 function readLines(socket: Socket | undefined, onLine: (line: string) => void): void {
-  let partialLine: Buffer[] = [];
-  socket?.on("data", (chunk: Buffer) => {
-    let start = 0;
-    for (let end = chunk.indexOf(NEWLINE); end !== -1; end = chunk.indexOf(NEWLINE, start)) {
-      const line = Buffer.concat([...partialLine, chunk.subarray(start, end)]);
-      partialLine = [];
-      start = end + 1;
-      onLine(line.toString());
-    }
-    if (start < chunk.length) partialLine.push(chunk.subarray(start));
+  let partialLine = "";
+  socket?.setEncoding("utf8");
+  socket?.on("data", (chunk: string) => {
+    const lines = chunk.split("\n");
+    lines[0] = partialLine + lines[0];
+    partialLine = lines.pop()!;
+    for (const line of lines) onLine(line);
   });
   // The child's exit reports the cause.
   socket?.on("error", () => {});

@@ -53,8 +53,8 @@ export function createMessage<T>(content: Content<T> & Partial<Properties>): Mes
   } = content;
   const message = { ...encode(content), id, shard, deliveries: deliveryCount, fencingToken };
   const signal = content.signal ?? new AbortController().signal;
-  const decoded = decode<T>({ message, lastError, traceparent: null, tracestate: null }, signal);
-  return Object.assign(decoded, { publishedAt: content.publishedAt ?? decoded.publishedAt });
+  const decoded = decode<T>({ message, lastError, traceparent: null, tracestate: null }, { signal });
+  return Object.defineProperty(decoded, "publishedAt", { value: content.publishedAt ?? decoded.publishedAt });
 }
 
 export interface DeploymentOptions {

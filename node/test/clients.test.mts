@@ -5,7 +5,7 @@ import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 
 import * as rsc from "redis-stream-coordinator";
-import { Deployment } from "redis-stream-coordinator/testing";
+import { createMessage, Deployment } from "redis-stream-coordinator/testing";
 
 import { readKeyStates, SHORT_LEASE, sidecarsOf, waitFor } from "./support.mjs";
 
@@ -114,6 +114,28 @@ test("a handler's error decides what happens to its message", async (context) =>
     stream.consume(handler, { timeout: "2s" }),
     /after 2s; its handler failed with RangeError/,
   );
+});
+
+test("a copy of a message has the properties that are computed on demand", () => {
+  const message = createMessage({ key: "k", data: 1, id: "5-0" });
+  const { signal, keyBytes, publishedAt, fields, text } = { ...message };
+  assert.equal(signal, message.signal);
+  assert.deepEqual([keyBytes, publishedAt], [Buffer.from("k"), new Date(5)]);
+  assert.deepEqual([fields.data, text("data")], [Buffer.from("1"), "1"]);
+});
+
+test("a signal that is first read after the timeout is already aborted", async () => {
+  await using deployment = await Deployment.start();
+  const stream = await deployment.createStream("orders", "billing", { shards: 1 });
+  await stream.publish("slow", 1);
+  let reason: Error | undefined;
+  const handler = async (message: rsc.Message) => {
+    if (message.deliveryCount > 1) return;
+    await waitFor(async () => (await readKeyStates(deployment.urls.coordinator)).includes("OVERDUE"));
+    reason = message.signal.reason;
+  };
+  await stream.consume(handler, { handlerTimeout: "200ms", timeout: "60s" });
+  assert.equal(reason?.name, "TimeoutError");
 });
 
 test("a timeout aborts the signal, and only that key waits for the handler", async () => {
