@@ -13,6 +13,7 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 use rsc_client::StartError;
+use tokio::runtime::Builder;
 
 use crate::args::UsageError;
 use crate::logging::{LogFormat, init_logging};
@@ -27,10 +28,23 @@ pub fn block_on(
     log_filter: &str,
     command: impl Future<Output = anyhow::Result<ExitCode>>,
 ) -> anyhow::Result<ExitCode> {
+    block_on_runtime(Builder::new_multi_thread(), log_format, log_filter, command)
+}
+
+/// Like [`block_on`], on the kind of runtime that `builder` creates.
+///
+/// # Errors
+/// Fails if logging or the runtime cannot start, or if `command` fails.
+pub fn block_on_runtime(
+    mut builder: Builder,
+    log_format: LogFormat,
+    log_filter: &str,
+    command: impl Future<Output = anyhow::Result<ExitCode>>,
+) -> anyhow::Result<ExitCode> {
     init_logging(log_format, log_filter)?;
     panic::install_hook();
     open_files::raise_limit();
-    let runtime = tokio::runtime::Runtime::new().context("failed to start the runtime")?;
+    let runtime = builder.enable_all().build().context("failed to start the runtime")?;
     let result = runtime.block_on(command);
     // Do not wait for a stuck handler.
     runtime.shutdown_background();

@@ -92,7 +92,10 @@ pub fn is_requested() -> bool {
 pub fn run() -> anyhow::Result<ExitCode> {
     // This changes the environment, so it must precede the first thread.
     let socket = take_socket().context("descriptor 3 is not a Unix socket")?;
-    rsc_process::client::block_on(LogFormat::Json, LOG_FILTER, serve(socket))
+    // All calls pass through one socket, so further threads would only wake each other for every line.
+    // Each client has a thread of its own for its heartbeats.
+    let runtime = tokio::runtime::Builder::new_current_thread();
+    rsc_process::client::block_on_runtime(runtime, LogFormat::Json, LOG_FILTER, serve(socket))
 }
 
 async fn serve(socket: StdUnixStream) -> anyhow::Result<ExitCode> {
