@@ -51,6 +51,28 @@ async fn redrives_original_fields_to_the_current_shard() {
 }
 
 #[tokio::test]
+async fn key_from_a_field_follows_its_producer_after_a_resize() {
+    let fixture = Fixture::new().await;
+    fixture.stream.scale(4).await;
+    fixture.stream.wait_until_fenced().await;
+    let mut keys =
+        (0..).map(|number| format!("k{number}")).filter(|key| shard_of(key.as_bytes(), 4) == Some(3));
+    let [routed, moved, silent] = [(); 3].map(|()| keys.next().unwrap());
+    let expect_redrive = async |key: &str, shard: &str| {
+        fixture
+            .exec(&format!("XADD {DLQ} * rsc-stream orders:0 rsc-id 1-0 rsc-field-key {key} customer {key}"));
+        let before = fixture.length(shard);
+        fixture.expect("dlq redrive orders billing --all", 0, &["1 dead letter redriven"]).await;
+        assert_eq!(fixture.length(shard), before + 1, "{key} in {shard}");
+    };
+    expect_redrive(&routed, "orders:3").await;
+    // This producer chooses its shards itself.
+    fixture.exec(&format!("XADD orders:2 * customer {moved}"));
+    expect_redrive(&moved, "orders:2").await;
+    expect_redrive(&silent, "orders:0").await;
+}
+
+#[tokio::test]
 async fn redrives_by_the_last_of_several_keys() {
     let fixture = Fixture::new().await;
     let key_of =

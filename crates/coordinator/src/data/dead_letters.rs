@@ -21,13 +21,14 @@ use rsc_store::{
 };
 use tokio::time::Instant;
 
+use super::field_keys::FieldKeys;
 use super::scan::newest_id;
 use super::selection::{self, ErrorCounts, matches_error, matches_key};
 use super::stream::{failed, too_large_to_copy};
 use super::{DataOperations, pending};
 use crate::admin::validate::{check_request, require_reason};
 use crate::metrics;
-use crate::stream::dead_letter::{Parsed, shard_index, split};
+use crate::stream::dead_letter::{Parsed, split};
 use crate::stream::groups::load_group;
 use crate::stream::stream_lock;
 
@@ -109,6 +110,8 @@ struct Origin {
 struct Published {
     origins: HashSet<Origin>,
     hasher: RandomState,
+    /// It is read once, so that all messages of a key go to the same shard.
+    field_keys: Option<FieldKeys>,
 }
 
 impl Published {
@@ -451,7 +454,7 @@ impl Queue {
                 }
             }
         }
-        let mut changed = self.append(first_copies).await?;
+        let mut changed = self.append(first_copies, &mut published.field_keys).await?;
         published.origins.extend(changed.ids.iter().filter_map(|id| origins_by_id.get(id)));
         // A further copy stays for as long as the first one does.
         further_copies.retain(|(_, origin)| published.origins.contains(origin));
@@ -461,9 +464,16 @@ impl Queue {
     }
 
     /// Publishes the original messages as a producer would now.
-    async fn append(&self, dead_letters: Vec<StreamMessage>) -> Result<Changed> {
+    async fn append(
+        &self,
+        dead_letters: Vec<StreamMessage>,
+        field_keys: &mut Option<FieldKeys>,
+    ) -> Result<Changed> {
         let prefix = self.group.stream_prefix();
         let routing = self.data.routing.of_stream(prefix).await?;
+        if field_keys.as_ref().is_none_or(|keys| keys.layout != routing.layout) {
+            *field_keys = FieldKeys::read(&self.data.storage, prefix, routing.layout, &dead_letters).await?;
+        }
         let mut changed = Changed::default();
         let mut batches: BTreeMap<u32, ShardBatch> = BTreeMap::new();
         for dead_letter in dead_letters {
@@ -472,7 +482,9 @@ impl Queue {
                 changed.error.get_or_insert_with(|| too_large_to_copy(id).with_hint("purge it by its ID"));
                 continue;
             }
-            let Some((shard, message)) = redriven(&self.group, dead_letter, routing.shard_count) else {
+            let Some((shard, message)) =
+                redriven(&self.group, dead_letter, routing.shard_count, field_keys.as_ref())
+            else {
                 let error = CoordinatorError::invalid(format!("stream {prefix} has no shards"));
                 return Err(error.with_hint("scale it first"));
             };
@@ -590,12 +602,18 @@ fn too_many_fields(id: EntryId) -> CoordinatorError {
 }
 
 /// Returns the shard and the message to append for a dead letter, or `None` if there are no shards.
-fn redriven(group: &GroupKey, message: StreamMessage, shard_count: u32) -> Option<(u32, NewMessage)> {
+fn redriven(
+    group: &GroupKey,
+    message: StreamMessage,
+    shard_count: u32,
+    field_keys: Option<&FieldKeys>,
+) -> Option<(u32, NewMessage)> {
     let (header, original) = split(&message);
-    let source = field(header, dead_letter::STREAM).and_then(|key| shard_index(group, key));
+    let parsed = Parsed::of(group, &message)?;
+    let moved_to = || field_keys?.shard_of(parsed.key?, parsed.source_id);
     let shard = match field(original, envelope::KEY) {
         Some(key) => shard_of(key, shard_count)?,
-        None => source.unwrap_or(0).checked_rem(shard_count)?,
+        None => moved_to().or(parsed.shard).unwrap_or(0).checked_rem(shard_count)?,
     };
     let origin = field(header, dead_letter::STREAM).zip(field(header, dead_letter::ID));
     let origin = origin.map(|(shard_key, id)| [shard_key, id].join(&b' '));

@@ -8,6 +8,7 @@ mod blocked;
 mod dead_letter_list;
 mod dead_letters;
 mod deletion;
+mod field_keys;
 pub(crate) mod headroom;
 mod idle_streams;
 mod list;
