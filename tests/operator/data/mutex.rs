@@ -1,6 +1,7 @@
 //! Operations that race with another holder of the stream mutex.
 
 use rsc_protocol::ErrorCode;
+use rsc_protocol::keys::fence_key;
 use rsc_testkit::{Daemon, Proxy, RedisServer, Stream, wait_until};
 use serde_json::json;
 
@@ -76,4 +77,25 @@ async fn retention_sees_a_group_created_after_it_read_the_index() {
     wait_until("the pass ends", async || redis.query::<u64>(&["XLEN", "z:0"]) == 0).await;
     assert_eq!(redis.query::<u64>(&["XLEN", "orders:0"]), 1);
     assert!(!redis.query::<String>(&["INFO", "commandstats"]).contains("smembers"));
+}
+
+#[tokio::test]
+async fn seek_promises_no_history_that_a_running_trim_removes() {
+    const MUTEX: &str = "redis-stream:coord:{orders}:stream-mutex";
+    let redis = RedisServer::start();
+    let (proxy, daemon) = start(&redis).await;
+    let api = daemon.api();
+    // The test acts as another instance that is trimming.
+    redis.exec(&["HSET", "redis-stream:coord:streams", "orders", r#"{"retentionWindowMs":0}"#]);
+    redis.exec(&["SET", MUTEX, "other", "PX", "60000"]);
+    let mut lock = proxy.delay_next(MUTEX);
+    let path = format!("{ROOT}/groups/g/seek");
+    let body = json!({"to": "earliest", "requestedBy": "t"});
+    let (response, ()) = tokio::join!(api.post(&path, &body), async {
+        lock.reached().await;
+        redis.exec(&["HSET", &fence_key("orders", 0), "completeFrom", "5001"]);
+        redis.exec(&["DEL", MUTEX]);
+        lock.release();
+    });
+    assert_eq!(response.success()["impact"]["historyCompleteFrom"], "1970-01-01T00:00:05.001Z");
 }

@@ -65,6 +65,8 @@ pub(crate) struct ControlPlan {
     pub(crate) change: ControlChange,
     pub(crate) before: Controls,
     pub(crate) response: ControlsResponse,
+    /// Whether it is a seek of all shards.
+    pub(crate) is_whole_stream: bool,
 }
 
 pub(crate) async fn plan(admin: &GroupAdmin, key: &GroupKey, request: ControlRequest) -> Result<ControlPlan> {
@@ -85,6 +87,7 @@ pub(crate) async fn plan(admin: &GroupAdmin, key: &GroupKey, request: ControlReq
     let mut change = to_change(settings, &group.key, &seekable, request, now)?;
     let mut controls = change.preview(&group, &settings.timing, now)?;
     let mut impact = None;
+    let mut is_whole_stream = false;
     if let ControlChange::StartSeek(started) = &mut change {
         let streams = seek_plan::resolve(&admin.storage, key, started).await?;
         let counted = seek_plan::impact(&admin.storage, key, started, &streams).await?;
@@ -92,7 +95,7 @@ pub(crate) async fn plan(admin: &GroupAdmin, key: &GroupKey, request: ControlReq
             require_reason(&seek_reason, "the seek skips unprocessed messages")?;
         }
         let prefix = key.stream_prefix();
-        let is_whole_stream = started.shards() == seekable;
+        is_whole_stream = started.shards() == seekable;
         let history_complete_from =
             history::complete_from(&admin.storage, prefix, &streams, started.to, is_whole_stream).await?;
         impact = Some(SeekImpact { history_complete_from, ..counted });
@@ -102,7 +105,7 @@ pub(crate) async fn plan(admin: &GroupAdmin, key: &GroupKey, request: ControlReq
         blocked::ensure_writable(&admin.health, std::slice::from_ref(&group)).await?;
     }
     let response = ControlsResponse { dry_run, impact, ..response(settings, controls) };
-    Ok(ControlPlan { change, before: group.controls, response })
+    Ok(ControlPlan { change, before: group.controls, response, is_whole_stream })
 }
 
 fn to_change(

@@ -33,6 +33,7 @@ use crate::health::{Health, blocked};
 use crate::lag::sampler::Sampler;
 use crate::query::streams::StreamReader;
 use crate::stream::groups::load_group;
+use crate::stream::history;
 use crate::stream::stream_lock::StreamLocks;
 
 /// Creates, changes and deletes groups.
@@ -183,9 +184,14 @@ impl GroupAdmin {
         group: &GroupKey,
         request: ControlRequest,
     ) -> Result<(Controls, ControlsResponse)> {
-        let ControlPlan { change, before, response } = controls::plan(self, group, request).await?;
+        let ControlPlan { change, before, mut response, is_whole_stream } =
+            controls::plan(self, group, request).await?;
         if !response.dry_run {
             self.submit_admin(group, Request::Command(Command::Control(Box::new(change)))).await?;
+            if let Some((seek, impact)) = response.controls.seek.as_ref().zip(response.impact.as_mut()) {
+                let complete_from = history::of_stored_seek(&self.locks, group, seek, is_whole_stream).await;
+                impact.history_complete_from = impact.history_complete_from.max(complete_from);
+            }
         }
         Ok((before, response))
     }
