@@ -141,6 +141,11 @@ pub enum Action {
     RunDoctor,
     /// Resumes the paused shards.
     Resume,
+    /// Seeks all shards of the group.
+    Seek {
+        /// The latest time from which a replay covers the messages in question.
+        to: Timestamp,
+    },
     /// Cancels the running seek.
     CancelSeek,
     /// Recreates missing shards and Redis consumer groups.

@@ -213,6 +213,7 @@ export class GroupPage {
     const context = this.context();
     const dialogs = {
       RESUME: () => controls.resume(context),
+      SEEK: () => controls.seek(context),
       CANCEL_SEEK: () => controls.cancelSeek(context),
       REPAIR_SHARDS: () => actions.repair(context),
       RESIZE: () =>

@@ -29,6 +29,7 @@ const CONTROLS = {
   SHOW_HEALTH: { link: HEALTH },
   RUN_DOCTOR: { link: HEALTH, command: "rsc doctor" },
   RESUME: { change: "Resume the group", link: SHARDS },
+  SEEK: { change: "Plan the seek", link: SHARDS },
   CANCEL_SEEK: { change: "Cancel the seek", link: SHARDS },
   REPAIR_SHARDS: { change: "Repair shards", link: SHARDS },
   SET_RETENTION: { link: STREAMS },

@@ -387,6 +387,14 @@ async fn reports_stalled_scale_in_and_late_messages() {
     add(&redis, "orders:2", 1).await;
     let stranded = problem(&api, stream.group(), Kind::Stranded).await;
     assert_eq!(stranded.next_step.unwrap().action, Action::Resize { shard_count: 3 });
+
+    // This is what remains of a seek whose metadata is lost.
+    run(&redis, "XGROUP SETID orders:2 billing 0").await;
+    wait_until("the advice is to seek", async || {
+        let rewound = problem(&api, stream.group(), Kind::Stranded).await;
+        matches!(rewound.next_step.unwrap().action, Action::Seek { .. })
+    })
+    .await;
 }
 
 #[tokio::test]

@@ -7,7 +7,7 @@ use rsc_group_core::ShardSet;
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::lag::Backlog;
 use rsc_protocol::problems::{Action, NextStep, Problem, ProblemKind as Kind, Severity, sentence};
-use rsc_protocol::{GroupKey, format_duration, pluralize};
+use rsc_protocol::{GroupKey, Timestamp, format_duration, pluralize};
 
 use super::failing;
 use crate::sample::Sample;
@@ -203,6 +203,7 @@ fn describe_stall(
                 },
             ),
         },
+        Stall::Rewound => describe_rewound(states),
         Stall::NoConsumer => Description {
             kind: Kind::NoConsumer,
             title: "No consumer",
@@ -244,6 +245,26 @@ fn describe_stall(
             clause: format!("{no_progress}, and the client does not report why"),
             next_step: check_log,
         },
+    }
+}
+
+/// Describes removed shards whose drained messages are unfinished again. Only a seek replays them in key order.
+fn describe_rewound(states: &[(u32, &ShardState)]) -> Description {
+    let heads = states.iter().filter_map(|(_, state)| state.head.as_deref());
+    let oldest = heads.filter_map(|head| head.pending_id.or(head.next_id)).min().unwrap_or_default();
+    let to = Timestamp::from_millis(oldest.milliseconds.cast_signed());
+    Description {
+        kind: Kind::Stranded,
+        title: "A replay is incomplete",
+        clause: format!(
+            "the position has moved back, as when a failover loses a seek, and {} from before the scale-in will \
+             not be read",
+            describe_backlog(states)
+        ),
+        next_step: NextStep::new(
+            format!("Repeat the seek for all shards, to {to} or earlier; a resize would break key order"),
+            Action::Seek { to },
+        ),
     }
 }
 

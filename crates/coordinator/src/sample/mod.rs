@@ -24,6 +24,7 @@ use rsc_actors::runtime::time::millis;
 use rsc_actors::storage::retained::RetainedShards;
 use rsc_group_core::{Group, KeyOrder, Settings, ShardSet};
 use rsc_protocol::lag::{Backlog, Rate};
+use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::pending::ShardReport;
 use rsc_protocol::problems::Problem;
 use rsc_protocol::{GroupKey, StoreRevision, Timestamp};
@@ -113,6 +114,8 @@ pub(crate) struct SampledGroup {
     pub(crate) removed: ShardSet,
     /// When the running migration began, in Redis time.
     pub(crate) resizing_since: Option<Timestamp>,
+    /// The shards that each stored migration has drained, and when it last changed.
+    retired: Vec<(ShardSet, Timestamp)>,
     pub(crate) ordering: KeyOrder,
 }
 
@@ -143,8 +146,20 @@ impl SampledGroup {
             revoked,
             removed: group.active_migration().map(|migration| migration.removed()).unwrap_or_default(),
             resizing_since: group.active_migration().map(|migration| migration.created_at),
+            retired: group
+                .migrations
+                .values()
+                .map(|migration| (migration.retired.clone(), migration.updated_at))
+                .collect(),
             ordering: group.ordering.clone(),
         }
+    }
+
+    /// Returns whether the group had finished a message when a scale-in removed its shard.
+    pub(crate) fn has_drained(&self, shard: u32, id: EntryId) -> bool {
+        self.retired
+            .iter()
+            .any(|(shards, at)| shards.contains(shard) && id.milliseconds < at.as_millis().unsigned_abs())
     }
 
     /// Returns whether a seek, a scale-in or a wait for key order is in progress.

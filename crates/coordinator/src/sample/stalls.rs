@@ -11,7 +11,10 @@ use super::shard::{Head, ShardState};
 /// Why a shard's oldest message has not been finished in time.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Stall {
+    /// It was published after a scale-in had removed its shard.
     Stranded,
+    /// The group's position in a removed shard has moved back, as by a seek whose metadata was lost.
+    Rewound,
     Paused,
     NoConsumer,
     /// A handler has run for longer than any job should.
@@ -44,7 +47,8 @@ pub(crate) fn stall_of(sample: &Sample, shard: u32, head: &Head, timeout: Durati
         return activity.is_some_and(Activity::is_hung).then_some(Stall::Hung);
     }
     let stall = if !group.read_set.contains(shard) {
-        Stall::Stranded
+        let is_rewound = head.pending_id.or(head.next_id).is_some_and(|id| group.has_drained(shard, id));
+        if is_rewound { Stall::Rewound } else { Stall::Stranded }
     } else if group.paused.contains(shard) {
         Stall::Paused
     } else if group.owner(shard).is_none() {

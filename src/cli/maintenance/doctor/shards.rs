@@ -304,8 +304,8 @@ impl StreamFindings {
                     "the shard is no longer read but has unconsumed messages: {}",
                     abbreviate_list(&left)
                 ),
-                "add shards with rsc scale to read it again, or copy the messages to other shards and DEL it; \
-                 check for a producer with stale routing",
+                "if the messages are older than the scale-in, repeat the last rsc seek for all shards, which keeps key \
+                 order; otherwise stop the producer with stale routing, and add shards with rsc scale",
             );
         }
     }

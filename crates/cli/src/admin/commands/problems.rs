@@ -79,6 +79,7 @@ fn command(action: &Action, Names { stream, group }: Names<'_>) -> String {
         Action::ShowHealth => "rsc health".to_owned(),
         Action::RunDoctor => "rsc doctor".to_owned(),
         Action::Resume => of_group("resume", ""),
+        Action::Seek { to } => of_group("seek", &format!("--to {to} --dry-run")),
         Action::CancelSeek => of_group("seek", "--cancel"),
         Action::RepairShards => shell_command("repair shards", &[stream], ""),
         Action::SetRetention => shell_command("retention", &[stream], "--default --dry-run"),
