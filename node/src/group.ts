@@ -14,11 +14,16 @@ import { Sidecar } from "./sidecar.js";
  * The attempts, the error and the times are those of the key's oldest unfinished message.
  */
 export interface KeyStatus {
-  /** `OK` means that the key waits for nothing but its turn. `UNKNOWN` does not mean `OK`. */
-  state: "OK" | "FAILING" | "RUNNING" | "OVERDUE" | "DELAYED" | "HELD" | "BUSY" | "UNKNOWN";
-  /** Why the state is `UNKNOWN`, for example because no consumer is running. */
+  /**
+   * `OK` means only that nothing is stuck: the key may have no messages, or only dead letters. `BEHIND` means
+   * that the key's shard does not keep up. `UNKNOWN` does not mean `OK`.
+   */
+  state: "OK" | "FAILING" | "RUNNING" | "OVERDUE" | "DELAYED" | "HELD" | "BUSY" | "BEHIND" | "UNKNOWN";
+  /** Why the state is `BEHIND` or `UNKNOWN`, for example because no consumer is running. */
   reason: string | null;
-  /** The number of unfinished messages. It is 0 if the state is `OK`, and `null` if it is `UNKNOWN`. */
+  /** If the state is `BEHIND`, the time from which the key's messages may not have started. */
+  behindSince: Date | null;
+  /** The number of unfinished messages. It is 0 if the state is `OK`, and `null` if `BEHIND` or `UNKNOWN`. */
   waiting: number | null;
   /** Whether there may be more messages than `waiting`. */
   isLowerBound: boolean;
@@ -33,7 +38,7 @@ export interface KeyStatus {
 }
 
 export interface Retried {
-  /** The number of messages that are now due. It is 0 if the key was not waiting for an attempt. */
+  /** The number of messages that are due now, or as soon as their running attempt fails. */
   count: number;
   /** Why a message may have been missed, or why the retry has to wait. */
   warnings: string[];
@@ -51,7 +56,7 @@ export interface SkipOptions {
 export interface Skipped {
   /**
    * The number of messages, without one whose running call has succeeded instead. For a backlog, it
-   * is the key's {@link KeyStatus.waiting}.
+   * is the key's {@link KeyStatus.waiting}, or `null` if nobody has counted them. They can then be many.
    */
   count: number | null;
   /** Whether the skip may cover more messages than `count`. */
@@ -62,7 +67,7 @@ export interface Skipped {
   warnings: string[];
 }
 
-type Time = "oldestPublishedAt" | "nextAttemptAt";
+type Time = "behindSince" | "oldestPublishedAt" | "nextAttemptAt";
 type EncodedStatus = Omit<KeyStatus, Time> & Record<Time, string | null>;
 
 /**
@@ -96,6 +101,7 @@ export class Group<T = unknown> implements AsyncDisposable {
     const toDate = (time: string | null) => (time === null ? null : new Date(time));
     return {
       ...status,
+      behindSince: toDate(status.behindSince),
       oldestPublishedAt: toDate(status.oldestPublishedAt),
       nextAttemptAt: toDate(status.nextAttemptAt),
     };

@@ -140,10 +140,11 @@ test("the webhook guide disables a dead endpoint and resends its events", async 
   await waitFor(async () => /^2 events are waiting.*302/.test(await guide.describe("acme")));
   await guide.disableIfDead("acme");
   await waitFor(async () => `${await guide.failedEvents("acme")}` === "25,13,0");
+  assert.match(await guide.describe("acme"), /disabled/);
   isUp = true;
   assert.equal(await guide.resend("acme", url), 3);
   await waitFor(() => `${delivered}` === "25,13,0");
-  await waitFor(async () => (await guide.describe("acme")) === "Events are being delivered.");
+  await waitFor(async () => (await guide.describe("acme")).startsWith("No events are stuck."));
   child.kill("SIGTERM");
   assert.deepEqual(await once(child, "exit"), [0, null]);
 });

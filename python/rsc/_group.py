@@ -20,12 +20,19 @@ class KeyStatus:
     The attempts, the error and the times are those of the key's oldest unfinished message.
     """
 
-    state: Literal["OK", "FAILING", "RUNNING", "OVERDUE", "DELAYED", "HELD", "BUSY", "UNKNOWN"]
-    """`OK` means that the key waits for nothing but its turn. `UNKNOWN` does not mean `OK`."""
+    state: Literal[
+        "OK", "FAILING", "RUNNING", "OVERDUE", "DELAYED", "HELD", "BUSY", "BEHIND", "UNKNOWN"
+    ]
+    """`OK` means only that nothing is stuck: the key may have no messages, or only dead letters.
+
+    `BEHIND` means that the key's shard does not keep up. `UNKNOWN` does not mean `OK`.
+    """
     reason: str | None
-    """Why the state is `UNKNOWN`, for example because no consumer is running."""
+    """Why the state is `BEHIND` or `UNKNOWN`, for example because no consumer is running."""
+    behind_since: datetime | None
+    """If the state is `BEHIND`, the time from which the key's messages may not have started."""
     waiting: int | None
-    """The number of unfinished messages. It is 0 if the state is `OK`, and `None` if `UNKNOWN`."""
+    """The number of unfinished messages. It is 0 if `OK`, and `None` if `BEHIND` or `UNKNOWN`."""
     is_lower_bound: bool
     """Whether there may be more messages than `waiting`."""
     oldest_published_at: datetime | None
@@ -43,7 +50,7 @@ class Retried:
     """The result of `Group.retry`."""
 
     count: int
-    """The number of messages that are now due. It is 0 if the key was not waiting for a retry."""
+    """The number of messages that are due now, or as soon as their running attempt fails."""
     warnings: list[str]
     """Why a message may have been missed, or why the retry has to wait."""
 
@@ -55,7 +62,8 @@ class Skipped:
     count: int | None
     """The number of messages, without one whose running call has succeeded instead.
 
-    For a backlog, it is the key's `KeyStatus.waiting`.
+    For a backlog, it is the key's `KeyStatus.waiting`, or `None` if nobody has counted them. They
+    can then be many.
     """
     is_lower_bound: bool
     """Whether the skip may cover more messages than `count`."""

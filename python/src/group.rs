@@ -46,6 +46,7 @@ impl Settings {
 struct Status {
     state: &'static str,
     reason: Option<String>,
+    behind_since: Option<SystemTime>,
     waiting: Option<u64>,
     is_lower_bound: bool,
     oldest_published_at: Option<SystemTime>,
@@ -64,12 +65,14 @@ impl From<KeyStatus> for Status {
             KeyState::Delayed => "DELAYED",
             KeyState::Held => "HELD",
             KeyState::Busy => "BUSY",
+            KeyState::Behind => "BEHIND",
             KeyState::Ok => "OK",
             KeyState::Unknown => "UNKNOWN",
         };
         Status {
             state,
             reason: status.reason,
+            behind_since: status.behind_since,
             waiting: status.waiting,
             is_lower_bound: status.is_lower_bound,
             oldest_published_at: status.oldest_published_at,

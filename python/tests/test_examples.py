@@ -214,10 +214,11 @@ def test_webhook_guide_disables_a_dead_endpoint_and_resends_its_events(
     wait_until(lambda: re.match("2 events are waiting.*302", guide["describe"]("acme")))
     guide["disable_if_dead"]("acme")
     wait_until(lambda: guide["failed_events"]("acme") == [25, 13, 0])
+    assert "disabled" in guide["describe"]("acme")
     is_up.set()
     assert guide["resend"]("acme", url) == 3
     wait_until(lambda: delivered == [25, 13, 0])
-    wait_until(lambda: guide["describe"]("acme") == "Events are being delivered.")
+    wait_until(lambda: guide["describe"]("acme").startswith("No events are stuck."))
 
     dispatcher.process.send_signal(signal.SIGTERM)
     dispatcher.finish()

@@ -504,9 +504,9 @@ impl Call {
             let attempts = &attempt.taken.slot.attempts;
             // A suspect can get its turn after a stop was requested.
             let stored = if rules.is_stop_requested {
-                StoredAttempts::stopping(attempts)
+                StoredAttempts::stopping(attempts, &rules.policy)
             } else {
-                StoredAttempts::running(attempts)
+                StoredAttempts::running(attempts, &rules.policy)
             };
             by_shard.entry(attempt.taken.shard()).or_default().push((attempt.id(), stored));
         }

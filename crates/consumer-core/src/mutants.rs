@@ -78,6 +78,8 @@ pub enum Mutant {
     SkipsLaterMessages,
     /// A message is skipped beside its running call.
     SkipsRunningMessage,
+    /// A report says nothing of the keys that wait for a handler with only a few messages.
+    UnlistedKeysNotReported,
 }
 
 thread_local! {

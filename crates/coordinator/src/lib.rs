@@ -62,6 +62,7 @@ pub use lag::sampler::Sampler;
 pub use query::Queries;
 pub use query::group::{GroupSnapshot, ListedGroup};
 pub use query::health::{GroupHealth, GroupOverview};
+pub use query::key_status::KeyViews;
 pub use query::list::{GroupList, GroupQuery};
 pub use query::lookup::StreamFilter;
 pub use query::routing::Routing;

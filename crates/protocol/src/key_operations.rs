@@ -10,6 +10,9 @@ use crate::search::MessageRef;
 use crate::selection::{ErrorCount, Selection};
 use crate::time::Timestamp;
 
+/// A message is *late* if it still waits for its turn at this age, in milliseconds. Its shard is then behind.
+pub const LATE_AFTER_MS: u64 = 5_000;
+
 /// Response of `GET …/pending` with a `key`.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -17,12 +20,15 @@ use crate::time::Timestamp;
 pub struct KeyStatus {
     /// The key that was asked for.
     pub key: FieldText,
-    /// The state of the key's oldest unfinished message, `OK` if it waits for nothing but its turn, or `UNKNOWN`.
+    /// The state of the key's oldest unfinished message, or else `OK`, `BEHIND` or `UNKNOWN`. `OK` means only
+    /// that nothing is stuck: the key may have no messages, or only dead letters.
     pub state: KeyState,
-    /// Why the state is `UNKNOWN`.
+    /// Why the state is `BEHIND` or `UNKNOWN`.
     pub reason: Option<String>,
-    /// The number of the key's unfinished messages. It is 0 if the state is `OK`, although a few may be
-    /// waiting for their turn, and `null` if the state is `UNKNOWN`.
+    /// If the state is `BEHIND`, the time from which the key's messages may not have started.
+    pub behind_since: Option<Timestamp>,
+    /// The number of the key's unfinished messages. It is 0 if the state is `OK`, although those of the last
+    /// seconds may be waiting for their turn, and `null` if the state is `BEHIND` or `UNKNOWN`.
     pub waiting: Option<u64>,
     /// Whether the key may have more messages than `waiting`, because a shard is not read to its end.
     pub is_lower_bound: bool,
@@ -66,7 +72,7 @@ pub struct RetryRequest {
     pub key: Option<FieldText>,
     /// Select the messages whose last error, or its pattern, contains this text. Needs the `MESSAGES` role.
     pub error: Option<String>,
-    /// Select every message that waits for another attempt.
+    /// Select every message that waits for another attempt, or is in a long one.
     #[serde(default)]
     pub all: bool,
     /// Limit the selection to these messages.
@@ -96,7 +102,7 @@ impl RetryRequest {
 pub struct RetryResponse {
     /// Whether the retry is only proposed.
     pub dry_run: bool,
-    /// The messages whose owners have been asked to run them now.
+    /// The messages whose owners have been asked to run them now, or as soon as a running attempt fails.
     pub messages: Vec<MessageRef>,
     /// The 20 most frequent errors of those messages.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -115,7 +121,8 @@ pub struct RetryResponse {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct SkippedBacklog {
-    /// The key's `waiting` messages when the request arrived, or `null` if its status was `UNKNOWN`.
+    /// The key's `waiting` messages when the request arrived. It is `null` if no owner had counted them, and
+    /// their number can then be large.
     pub waiting: Option<u64>,
     /// Whether the request may cover more messages than that.
     pub is_lower_bound: bool,

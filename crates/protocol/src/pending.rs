@@ -69,6 +69,12 @@ pub struct ShardReport {
     /// Whether the shard has messages that the owner has not read yet.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_unread: bool,
+    /// The oldest message that waits for its turn, and whose key may be missing from the key list.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unlisted_id: Option<EntryId>,
+    /// Whether the owner knows of no key that could be in another shard than its hash selects.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub are_keys_routed: bool,
 }
 
 /// The failing keys of one shard (protocol: "Reports").
@@ -149,7 +155,10 @@ pub enum KeyState {
     Held,
     /// Nothing blocks the key, but it has a long queue.
     Busy,
-    /// The key waits for nothing but its turn. Only the status of a key has this state.
+    /// The key's shard does not keep up, so its messages may be waiting. Only the status of a key has this state.
+    Behind,
+    /// No message of the key is stuck, which is also true of a key without messages. Only the status of a key
+    /// has this state.
     Ok,
     /// The shard has no owner that reports on it, or the owner's list may lack the key.
     #[serde(other)]
@@ -159,7 +168,7 @@ pub enum KeyState {
 impl KeyState {
     /// Returns what this state counts as in a row that an owner has stored.
     pub(crate) fn as_stored(self) -> Self {
-        if self == Self::Ok { Self::Unknown } else { self }
+        if matches!(self, Self::Ok | Self::Behind) { Self::Unknown } else { self }
     }
 
     /// Returns whether a handler has the message, even if its call has been cancelled.

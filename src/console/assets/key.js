@@ -33,7 +33,7 @@ function describeBacklog({ dryRun, backlog, ...result }, done) {
 const ACTIONS = [
   {
     name: "Retry now",
-    text: "The key's first message runs now, instead of after its delay. The key keeps its order.",
+    text: "The key's first message runs now, or as soon as a running attempt fails. The key keeps its order.",
     endpoint: "retry",
     show: describeRetry,
     isEmpty: (plan) => !plan.messages.length,
@@ -61,8 +61,17 @@ const ACTIONS = [
   },
 ];
 
+/** Explains a state that comes without any message of the key. */
+function explainState({ state, reason }) {
+  if (state === "OK")
+    return "Nothing is stuck. That is also true of a mistyped key, and of one whose messages became dead letters.";
+  if (state === "BEHIND") return "The key's shard does not keep up, so its messages may be waiting.";
+  return reason && `The state is unknown: ${reason}.`;
+}
+
 function describeStatus(status) {
   const { state, reason, waiting, isLowerBound, attempts, lastError } = status;
+  const explanation = explainState(status);
   const timeFact = (name, at) => (at ? fact(name, time(millis(at))) : null);
   const indexes = status.shards.map((shard) => shard.shardIndex).sort((one, other) => one - other);
   return [
@@ -70,13 +79,14 @@ function describeStatus(status) {
       "dl",
       { class: "facts" },
       fact("State", keyStateBadge(state, reason)),
-      fact("Waiting", amount(waiting, { atLeast: isLowerBound, reason })),
+      state === "OK" ? null : fact("Waiting", amount(waiting, { atLeast: isLowerBound, reason })),
+      timeFact("Behind since", status.behindSince),
       timeFact("Oldest published", status.oldestPublishedAt),
       attempts === null ? null : fact("Attempts", amount(attempts)),
       timeFact("Next attempt", status.nextAttemptAt),
       indexes.length ? fact("In", shards(indexes)) : null,
     ),
-    reason ? h("p", { class: "muted" }, `The state is unknown: ${reason}.`) : null,
+    explanation ? h("p", { class: "muted" }, explanation) : null,
     lastError ? h("p", {}, "Last error: ", errorText(lastError)) : null,
     status.isSkippingBacklog ? h("p", {}, "The key's backlog is being skipped.") : null,
   ];

@@ -24,7 +24,8 @@ const STATES = {
   DELAYED: ["delayed", "busy", "The last attempt was declined or interrupted."],
   HELD: ["held", "busy", "The message waits for older ones in another shard, after a resize."],
   BUSY: ["busy", "", "The key is moving, but has a long queue."],
-  OK: ["ok", "good", "The key waits for nothing but its turn."],
+  BEHIND: ["behind", "busy", "The key's shard does not keep up, so its messages may be waiting."],
+  OK: ["ok", "", "No message of the key is stuck."],
   UNKNOWN: ["unknown", "", "No consumer reports on this shard. These are its oldest pending messages."],
   SKIPPED: ["skipped", "busy", "The shard's owner skips the message once no handler is running for it."],
 };

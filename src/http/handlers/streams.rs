@@ -129,7 +129,9 @@ fn audited_selection(selection: &Selection) -> Value {
 /// Lists the IDs of the skipped messages by shard. A dry run and a backlog are only counted.
 fn audited_skip(response: &SkipResponse) -> Value {
     if let Some(backlog) = &response.backlog {
-        return json!(backlog);
+        let mut audited = json!(backlog);
+        audited["warnings"] = json!(response.warnings);
+        return audited;
     }
     let mut skipped: BTreeMap<u32, Vec<EntryId>> = BTreeMap::new();
     for message in response.messages.iter().filter(|_| !response.dry_run) {

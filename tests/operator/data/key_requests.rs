@@ -1,7 +1,7 @@
 //! The coordinator reads key lists and stores requests. No consumer follows them in these tests.
 
 use rsc_protocol::ErrorCode;
-use rsc_protocol::hash::key_hash;
+use rsc_protocol::hash::{key_hash, shard_of};
 use rsc_protocol::key_list::{page_field, page_of};
 use rsc_protocol::keys::{fence_key, mailbox_key, shard_key};
 use rsc_testkit::{Daemon, Member, RedisServer, Response, Stream, wait_until};
@@ -108,11 +108,53 @@ async fn key_is_ok_only_if_every_list_is_complete() {
 }
 
 #[tokio::test]
+async fn key_is_behind_while_its_shard_has_a_late_message() {
+    let fixture = Fixture::new(2).await;
+    let _owner = fixture.add_owner().await;
+    let [first, second] = [0, 1].map(|shard| {
+        ["a", "b", "c", "d"].into_iter().find(|key| shard_of(key.as_bytes(), 2) == Some(shard)).unwrap()
+    });
+    let mut report = json!({"memberId": "m", "keyList": "COMPLETE", "areKeysRouted": true});
+    fixture.set(1, "report", &report.to_string());
+    report["unlistedId"] = "1-1".into();
+    fixture.set(0, "report", &report.to_string());
+    assert_eq!(fixture.expect_status(first, "BEHIND", None).await["behindSince"], "1970-01-01T00:00:00.001Z");
+    fixture.expect_status(second, "OK", Some(0)).await;
+
+    fixture.redis.exec(&["XADD", "orders:1", "7-0", "rsc-key", second]);
+    assert_eq!(
+        fixture.expect_status(second, "BEHIND", None).await["behindSince"],
+        "1970-01-01T00:00:00.007Z"
+    );
+    let discard = json!({"key": second, "backlog": true, "discard": true, "dryRun": true});
+    let plan = fixture.post("skip", discard).await.success();
+    assert_eq!(plan["confirmWith"]["lastIds"], json!([{"shardIndex": 1, "id": "7-0"}]));
+    let audit = async || fixture.daemon.api().get("/coord/v1/monitoring/audit").await.success().to_string();
+    let is_unknown =
+        |text: String| text.contains("unknown and can be large") && text.contains("\"waiting\":null");
+    assert!(is_unknown(plan.to_string()), "{plan}");
+    wait_until("the audit entry has no count", async || is_unknown(audit().await)).await;
+}
+
+#[tokio::test]
+async fn retry_covers_a_running_attempt_whatever_other_shards_support() {
+    let fixture = Fixture::new(2).await;
+    let _owner = fixture.add_owner().await;
+    fixture.report(0, Some("COMPLETE"));
+    for state in ["RUNNING", "OVERDUE"] {
+        fixture.set(0, "requests", "");
+        fixture.list(0, "1-1", state);
+        fixture.post("retry", json!({"key": "a"})).await.success();
+        assert_eq!(fixture.requests(0), "retry:1-1:3");
+    }
+}
+
+#[tokio::test]
 async fn status_adds_up_the_rows_that_still_apply() {
     let fixture = Fixture::new(2).await;
     let _owner = fixture.add_owner().await;
     fixture.redis.exec(&["XADD", &shard_key("orders", 1), "1-0", "rsc-key", "a"]);
-    fixture.redis.exec(&["XCLAIM", "orders:1", "g", "gone", "0", "1-0", "FORCE", "JUSTID"]);
+    fixture.redis.exec(&["XREADGROUP", "GROUP", "g", "gone", "STREAMS", "orders:1", ">"]);
     for (shard, id, state) in [(0, "1-1", "FAILING"), (1, "1-0", "HELD")] {
         fixture.report(shard, Some("COMPLETE"));
         fixture.list(shard, id, state);

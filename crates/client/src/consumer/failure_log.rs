@@ -97,10 +97,14 @@ pub(crate) fn errors_differ(earlier: &str, later: &str) -> bool {
 
 /// Returns the start of the message's key as text. The log's formatter escapes it.
 pub(crate) fn printable_key(entry: &Entry) -> Option<String> {
-    let key = entry.key()?;
+    entry.key().map(key_text)
+}
+
+/// Returns the start of a key as text.
+pub(crate) fn key_text(key: &[u8]) -> String {
     // One more character than the limit, however they are encoded.
     let start = &key[..key.len().min(4 * (MAX_KEY_LENGTH + 1))];
-    Some(shorten(&String::from_utf8_lossy(start), MAX_KEY_LENGTH))
+    shorten(&String::from_utf8_lossy(start), MAX_KEY_LENGTH)
 }
 
 fn shorten(text: &str, max_characters: usize) -> String {

@@ -16,11 +16,14 @@ use crate::consumer::Message;
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct KeyStatus {
-    /// The reason why the key waits. `Ok` means only for its turn. `Unknown` does not mean that it is well.
+    /// The reason why the key waits. `Ok` means only that nothing is stuck: the key may have no messages, or only
+    /// dead letters. `Unknown` does not mean that it is well.
     pub state: KeyState,
-    /// Why the state is `Unknown`, for example because no consumer is running.
+    /// Why the state is `Behind` or `Unknown`, for example because no consumer is running.
     pub reason: Option<String>,
-    /// The number of unfinished messages. It is 0 if the state is `Ok`, and `None` if it is `Unknown`.
+    /// If the state is `Behind`, the time from which the key's messages may not have started.
+    pub behind_since: Option<SystemTime>,
+    /// The number of unfinished messages. It is 0 if the state is `Ok`, and `None` if it is `Behind` or `Unknown`.
     pub waiting: Option<u64>,
     /// Whether there may be more messages than `waiting`.
     pub is_lower_bound: bool,
@@ -41,6 +44,7 @@ impl KeyStatus {
         KeyStatus {
             state: status.state,
             reason: status.reason,
+            behind_since: status.behind_since.map(system_time),
             waiting: status.waiting,
             is_lower_bound: status.is_lower_bound,
             oldest_published_at: status.oldest_published_at.map(system_time),
@@ -56,7 +60,7 @@ impl KeyStatus {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Retried {
-    /// The number of messages that are now due. It is 0 if the key was not waiting for an attempt.
+    /// The number of messages that are due now, or as soon as their running attempt fails.
     pub count: u64,
     /// Why a message may have been missed, or why the retry has to wait.
     pub warnings: Vec<String>,
@@ -67,7 +71,7 @@ pub struct Retried {
 #[non_exhaustive]
 pub struct Skipped {
     /// The number of messages, without one whose running call has succeeded instead. For a backlog, it is the
-    /// key's [`waiting`](KeyStatus::waiting).
+    /// key's [`waiting`](KeyStatus::waiting), or `None` if nobody has counted them. They can then be many.
     pub count: Option<u64>,
     /// Whether the skip may cover more messages than `count`.
     pub is_lower_bound: bool,

@@ -39,6 +39,12 @@ pub enum Notice {
     Skipped(EntryId),
     /// A key's backlog is being skipped, from this message on.
     SkippingBacklog(Arc<Entry>),
+    /// The session has stopped skipping a key's backlog, because the request or the session has ended.
+    SkippedBacklog {
+        key: Vec<u8>,
+        dead_lettered: usize,
+        discarded: usize,
+    },
     /// Handled messages whose acknowledgement did not reach Redis in time.
     Unacknowledged {
         messages: usize,

@@ -60,11 +60,31 @@ pub(crate) struct Attempts {
     pub(crate) stops: u16,
     /// The time on the consumer's clock before which the next attempt must not start.
     pub(crate) retry_at: Duration,
+    /// The least time for which the message will have been failing at `retry_at`.
+    pub(crate) failing_at_retry: Duration,
 }
 
 impl Attempts {
     pub(crate) fn failures(&self) -> u64 {
         self.count.saturating_sub(self.interrupted.into())
+    }
+
+    /// Returns the least time for which the message has been failing.
+    pub(crate) fn min_failing_time(&self, now: Duration) -> Duration {
+        self.failing_at_retry.saturating_sub(self.retry_at.saturating_sub(now))
+    }
+
+    /// Lets the next attempt start from `now` on. The time that this saves does not count towards `retry_for`.
+    pub(crate) fn make_due(&mut self, now: Duration) {
+        if self.retry_at <= now {
+            return;
+        }
+        self.failing_at_retry = self.min_failing_time(now);
+        self.retry_at = now;
+        // During an outage, each crash stands for the wait that follows it.
+        if self.crashes > CRASHES_UNTIL_PRIME_SUSPECT && self.others_succeed_since.is_none() {
+            self.crashes -= 1;
+        }
     }
 
     /// Counts an attempt that has ended.
@@ -203,13 +223,6 @@ impl RetryPolicy {
         self.max_deliveries.is_some() || self.retry_for.is_some()
     }
 
-    /// Returns the least time that a message has been failing once it has waited after each failure.
-    ///
-    /// It replaces a measurement for the failures that another session has seen.
-    pub(crate) fn min_failing_time(&self, failures: u64) -> Duration {
-        self.total_delay(failures) / STEPS_PER_DELAY * (STEPS_PER_DELAY - 1)
-    }
-
     /// Returns whether to dead-letter a message whose attempt has just failed.
     pub(crate) fn gives_up_after_failure(&self, attempts: &Attempts, failing_for: Duration) -> bool {
         self.max_deliveries.is_some_and(|max| attempts.failures() >= max)
@@ -229,7 +242,7 @@ impl RetryPolicy {
         // The cause may be an outage, which `retry_for` is there to outlast.
         if let Some(retry_for) = self.retry_for {
             let waited = self.crash_waits().total((attempts.crashes - CRASHES_UNTIL_WAIT).into());
-            return self.min_failing_time(attempts.failures()).saturating_add(waited) >= retry_for;
+            return attempts.failing_at_retry.saturating_add(waited) >= retry_for;
         }
         let own_attempts = attempts.failures().saturating_add(attempts.crashes.into());
         self.max_deliveries.is_some_and(|max| own_attempts >= max)
@@ -249,12 +262,12 @@ mod tests {
     };
 
     #[test]
-    fn next_owner_never_overestimates_the_failing_time() {
+    fn retry_comes_early_by_at_most_a_fifth_of_its_delay() {
         for start in (0..100).map(|step| Duration::from_millis(step * 317)) {
             let mut now = start;
             for failures in 1..200 {
                 now = DEFAULTS.retry_at(failures, now);
-                assert!(DEFAULTS.min_failing_time(failures) <= now - start);
+                assert!(DEFAULTS.total_delay(failures) * 4 / 5 <= now - start);
                 assert!(now - start <= DEFAULTS.total_delay(failures));
             }
         }
@@ -338,6 +351,18 @@ mod tests {
             policy.gives_up_after_failure(&attempts, Duration::ZERO)
         });
         assert_eq!(gives_up, [false, true]);
+    }
+
+    #[test]
+    fn waits_that_an_operator_ends_do_not_use_up_retry_for() {
+        let policy = RetryPolicy { retry_for: Some(HOUR), ..DEFAULTS };
+        let mut attempts = Attempts::default();
+        for _ in 0..100 {
+            attempts.record(AttemptEnd::Crashed);
+            assert!(!policy.gives_up_after_crash(&attempts));
+            attempts.retry_at = policy.delay_after(&attempts);
+            attempts.make_due(Duration::ZERO);
+        }
     }
 
     #[test]

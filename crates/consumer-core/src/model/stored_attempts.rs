@@ -6,7 +6,7 @@
 //! | Value | Meaning |
 //! | --- | --- |
 //! | Delivery count | The attempts that have started |
-//! | Consumer name | The [`AttemptStage`] of the last one, and how the others ended |
+//! | Consumer name | The [`AttemptStage`] of the last one, how the others ended, and the time of failing |
 //! | Idle time | The part of the retry delay that has passed |
 //!
 //! `XREADGROUP` sets the count to 1 even if the message never reaches a handler. With `max_deliveries`,
@@ -20,6 +20,10 @@ use std::time::Duration;
 use super::entry::PendingEntry;
 use super::retry::{AttemptEnd, Attempts, RetryPolicy};
 
+/// The time of failing is rounded down to one of this many parts of `retry_for`, because each value is a
+/// consumer name in Redis.
+const FAILING_TIME_STEPS: u64 = 64;
+
 /// The values of a pending entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct StoredAttempts {
@@ -32,8 +36,8 @@ pub struct StoredAttempts {
 
 /// The end of a consumer name, such as `:waiting` or `:running-2-1`.
 ///
-/// The numbers are the fields of [`Attempts`] with the same names, in this order. Zeros at the end are left
-/// out.
+/// The numbers are in this order, and all but the last are the fields of [`Attempts`] with the same names. Zeros
+/// at the end are left out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Suffix {
     stage: AttemptStage,
@@ -41,6 +45,9 @@ struct Suffix {
     crashes: u16,
     others_succeed_since: Option<NonZeroU16>,
     stops: u16,
+    /// The least time for which the message had been failing when the entry's idle time was zero, or 0 if that is
+    /// unknown. The number of failures proves no time, because delays can be ended or configured anew.
+    failing_seconds: u64,
 }
 
 /// How far a message's last attempt has got.
@@ -65,23 +72,23 @@ impl StoredAttempts {
         let passed = policy.delay_after(attempts).saturating_sub(attempts.retry_at.saturating_sub(now));
         StoredAttempts {
             count: attempts.count,
-            suffix: Some(Suffix::new(attempts, AttemptStage::Waiting)),
+            suffix: Some(Suffix::new(attempts, AttemptStage::Waiting, policy)),
             idle_ms: u64::try_from(passed.as_millis()).unwrap_or(0),
         }
     }
 
     /// Returns the stored attempts of a message whose next attempt is about to start.
-    pub(crate) fn running(attempts: &Attempts) -> Self {
-        StoredAttempts::started(attempts, AttemptStage::Running)
+    pub(crate) fn running(attempts: &Attempts, policy: &RetryPolicy) -> Self {
+        StoredAttempts::started(attempts, AttemptStage::Running, policy)
     }
 
     /// Returns the stored attempts of a message whose attempt is running, after a stop was requested.
-    pub(crate) fn stopping(attempts: &Attempts) -> Self {
-        StoredAttempts::started(attempts, AttemptStage::Stopping)
+    pub(crate) fn stopping(attempts: &Attempts, policy: &RetryPolicy) -> Self {
+        StoredAttempts::started(attempts, AttemptStage::Stopping, policy)
     }
 
-    fn started(attempts: &Attempts, stage: AttemptStage) -> Self {
-        let suffix = Some(Suffix::new(attempts, stage));
+    fn started(attempts: &Attempts, stage: AttemptStage, policy: &RetryPolicy) -> Self {
+        let suffix = Some(Suffix::new(attempts, stage, policy));
         StoredAttempts { count: attempts.count.saturating_add(1), suffix, idle_ms: 0 }
     }
 
@@ -97,6 +104,12 @@ impl StoredAttempts {
 impl AttemptStage {
     const ALL: [AttemptStage; 3] = [AttemptStage::Running, AttemptStage::Stopping, AttemptStage::Waiting];
 
+    /// Returns the time of failing that passes between an idle time of zero and the next attempt.
+    fn retry_delay(self, attempts: &Attempts, policy: &RetryPolicy) -> Duration {
+        let follows_failure = self == AttemptStage::Waiting && attempts.crashes == 0;
+        if follows_failure { policy.delay(attempts.failures()) } else { Duration::ZERO }
+    }
+
     fn name(self) -> &'static str {
         match self {
             AttemptStage::Running => "running",
@@ -107,9 +120,13 @@ impl AttemptStage {
 }
 
 impl Suffix {
-    fn new(attempts: &Attempts, stage: AttemptStage) -> Self {
+    fn new(attempts: &Attempts, stage: AttemptStage, policy: &RetryPolicy) -> Self {
         let Attempts { interrupted, crashes, others_succeed_since, stops, .. } = *attempts;
-        Suffix { stage, interrupted, crashes, others_succeed_since, stops }
+        let failing_time = attempts.failing_at_retry.saturating_sub(stage.retry_delay(attempts, policy));
+        let limit = policy.retry_for.unwrap_or_default().as_secs();
+        let step = limit.div_ceil(FAILING_TIME_STEPS).max(1);
+        let failing_seconds = limit.min(failing_time.as_secs() / step * step);
+        Suffix { stage, interrupted, crashes, others_succeed_since, stops, failing_seconds }
     }
 
     fn parse(consumer_name: &str) -> Option<Self> {
@@ -123,6 +140,7 @@ impl Suffix {
             crashes: next_number()?,
             others_succeed_since: NonZeroU16::new(next_number()?),
             stops: next_number()?,
+            failing_seconds: parts.next().unwrap_or("0").parse().ok()?,
         })
     }
 }
@@ -131,7 +149,13 @@ impl fmt::Display for Suffix {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str(self.stage.name())?;
         let others_succeed_since = self.others_succeed_since.map_or(0, NonZeroU16::get);
-        let numbers = [self.interrupted, self.crashes, others_succeed_since, self.stops];
+        let numbers = [
+            self.interrupted.into(),
+            self.crashes.into(),
+            others_succeed_since.into(),
+            self.stops.into(),
+            self.failing_seconds,
+        ];
         let length = numbers.iter().rposition(|number| *number > 0).map_or(0, |last| last + 1);
         numbers[..length].iter().try_for_each(|number| write!(formatter, "-{number}"))
     }
@@ -153,7 +177,7 @@ pub(crate) fn attempts_of(
         None if row.consumer.is_empty() => return Attempts { count: row.count, ..Attempts::default() },
         None => (
             row.count.saturating_sub(uncounted_reads(policy)),
-            Suffix::new(&Attempts::default(), AttemptStage::Running),
+            Suffix::new(&Attempts::default(), AttemptStage::Running, policy),
         ),
     };
     if count == 0 {
@@ -165,8 +189,12 @@ pub(crate) fn attempts_of(
         crashes: suffix.crashes,
         others_succeed_since: suffix.others_succeed_since,
         stops: suffix.stops,
-        retry_at: Duration::ZERO,
+        ..Attempts::default()
     };
+    if suffix.failing_seconds > 0 {
+        let delay = suffix.stage.retry_delay(&attempts, policy);
+        attempts.failing_at_retry = Duration::from_secs(suffix.failing_seconds).saturating_add(delay);
+    }
     if suffix.stage == AttemptStage::Waiting {
         // The idle time is negative if the Redis clock went back.
         let idle = Duration::from_millis(u64::try_from(row.idle).unwrap_or(0));
@@ -233,11 +261,11 @@ mod tests {
         let waiting = read_back(StoredAttempts::waiting(&failed, &POLICY, now), "b:2", &POLICY);
         assert_eq!(waiting, Attempts { retry_at: Duration::from_secs(5), ..failed });
 
-        let crashed = read_back(StoredAttempts::running(&failed), "b:2", &POLICY);
+        let crashed = read_back(StoredAttempts::running(&failed, &POLICY), "b:2", &POLICY);
         assert_eq!(crashed, Attempts { count: 6, interrupted: 2, crashes: 1, ..Attempts::default() });
         assert_eq!(read_back(StoredAttempts::waiting(&crashed, &POLICY, now), "b:2", &POLICY), crashed);
         assert_eq!(
-            read_back(StoredAttempts::running(&failed), "a:1", &POLICY),
+            read_back(StoredAttempts::running(&failed, &POLICY), "a:1", &POLICY),
             Attempts { crashes: 0, ..crashed }
         );
     }
@@ -247,7 +275,7 @@ mod tests {
         let mut once = Attempts::default();
         once.record(AttemptEnd::Crashed);
         once.set_others_succeed(true);
-        let twice = read_back(StoredAttempts::running(&once), "b:2", &POLICY);
+        let twice = read_back(StoredAttempts::running(&once, &POLICY), "b:2", &POLICY);
         assert_eq!(twice, Attempts { count: 2, interrupted: 2, crashes: 2, retry_at: POLICY.lease, ..once });
         let handed_off =
             read_back(StoredAttempts::waiting(&twice, &POLICY, Duration::from_secs(3)), "c:3", &POLICY);
@@ -260,7 +288,7 @@ mod tests {
         attempts.record(AttemptEnd::Crashed);
         attempts.record(AttemptEnd::Crashed);
         let mut stop = || {
-            attempts = read_back(StoredAttempts::stopping(&attempts), "b:2", &POLICY);
+            attempts = read_back(StoredAttempts::stopping(&attempts, &POLICY), "b:2", &POLICY);
             assert_eq!(attempts.failures(), 0);
             (attempts.crashes, attempts.retry_at.as_secs())
         };
@@ -268,7 +296,7 @@ mod tests {
         assert_eq!([stop(), stop()], [(3, 20), (4, 40)]);
 
         attempts.record(AttemptEnd::Failed);
-        assert_eq!(read_back(StoredAttempts::stopping(&attempts), "b:2", &POLICY).crashes, 0);
+        assert_eq!(read_back(StoredAttempts::stopping(&attempts, &POLICY), "b:2", &POLICY).crashes, 0);
     }
 
     #[test]

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use foldhash::HashSet;
 use rsc_protocol::hash::key_hash;
-use rsc_protocol::key_requests::BacklogRequest;
+use rsc_protocol::key_requests::{BacklogRequest, Disposal};
 use rsc_protocol::monitoring::EntryId;
 
 use super::key_state::HeldBy;
@@ -78,6 +78,8 @@ pub(super) struct Gate {
     pub(super) overdue_in_shard: OverdueInShard,
     /// The requests to skip backlogs by their keys, the oldest first.
     backlog_requests: BTreeMap<Vec<u8>, Vec<BacklogRequest>>,
+    /// The highest of their last IDs.
+    pub(super) end_of_backlogs: Option<EntryId>,
     /// The messages to skip singly, each with its requester.
     pub(super) skip_requests: BTreeMap<EntryId, String>,
     /// The [prime suspect](super::slot::Slot::is_prime_suspect) that has the process's turn, if it is in this
@@ -104,7 +106,9 @@ impl Gate {
 
     pub(super) fn set_backlog_requests<'a>(&mut self, requests: impl Iterator<Item = &'a BacklogRequest>) {
         self.backlog_requests.clear();
+        self.end_of_backlogs = None;
         for request in requests {
+            self.end_of_backlogs = self.end_of_backlogs.max(Some(request.last_id));
             self.backlog_requests.entry(request.key.clone()).or_default().push(request.clone());
         }
     }
@@ -119,10 +123,25 @@ impl Gate {
         if self.backlog_requests.is_empty() {
             return None;
         }
-        let of_key = self.backlog_requests.get(entry.key()?)?;
-        of_key
-            .iter()
-            .rfind(|request| request.covers(entry.position, entry.key()) || mutant!(SkipsLaterMessages))
+        self.backlog_request_for(entry.key()?, entry.position)
+    }
+
+    /// Returns the newest request that covers the message `id`, provided that it has this key.
+    pub(super) fn backlog_request_for(&self, key: &[u8], id: EntryId) -> Option<&BacklogRequest> {
+        let mut of_key = self.backlog_requests_of(key).iter();
+        of_key.rfind(|request| request.covers(id, Some(key)) || mutant!(SkipsLaterMessages))
+    }
+
+    pub(super) fn backlog_requests_of(&self, key: &[u8]) -> &[BacklogRequest] {
+        self.backlog_requests.get(key).map_or(&[], Vec::as_slice)
+    }
+
+    /// Returns whether a message of a backlog may be skipped now. It waits for no call of another key.
+    pub(super) fn may_skip(&self, key_hash: u32, epoch: u64, disposal: &Disposal) -> bool {
+        // Dead letters keep their key's order across a resize.
+        let is_in_order = *disposal == Disposal::Discard
+            || self.watermarks.admit_hash(Some(key_hash), epoch) == Admission::Start;
+        is_in_order && !self.is_retained(key_hash) && !self.overdue.key_hashes.contains(&key_hash)
     }
 
     /// Returns whether a message of this epoch may start whatever its key is, which saves hashing it.

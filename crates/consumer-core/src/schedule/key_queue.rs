@@ -235,6 +235,8 @@ impl KeyQueue {
         if self.slots.front().is_some_and(|first| gate.is_skipped(&first.entry)) {
             // A full Redis can refuse the dead letters for long, so the reader must not wait for them.
             self.leave_fresh_lane(ledger);
+            // The skipper loads the messages itself.
+            self.window = 1;
             if self.slots.is_empty() {
                 self.wait_for(Wait::Payload);
             } else {
@@ -505,7 +507,7 @@ impl KeyQueue {
         }
         if position == 0 {
             self.unschedule();
-            self.note_progress();
+            self.has_just_waited = false;
         }
     }
 

@@ -266,6 +266,12 @@ impl Scheduler {
         }
     }
 
+    /// Returns how many messages a shard may read in order to park them, if their payloads may have `max_bytes`.
+    pub(crate) fn room_to_park(&self, id: ShardId, max_bytes: usize) -> Option<usize> {
+        let shard = self.shard(id);
+        self.may_park(shard.buffer.ledger.parked_weight()).then(|| (max_bytes / shard.message_size).max(1))
+    }
+
     fn may_read(&self, shard: &Shard) -> bool {
         self.may_park(shard.buffer.ledger.parked_weight()) && !shard.buffer.is_whole_shard_waiting()
     }

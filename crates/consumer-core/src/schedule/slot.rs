@@ -26,6 +26,8 @@ pub(crate) struct Slot {
     pub(crate) attempts: Attempts,
     /// Whether the message was claimed before its [retry](Attempts::retry_at) was due.
     pub(crate) is_early: bool,
+    /// Whether the message cannot stay in memory, because it lacks its payload or was read without room for it.
+    pub(crate) must_park: bool,
     pub(crate) stored_count: StoredCount,
     pub(crate) failure: Option<Arc<Failure>>,
     /// Whether the handler declined the last attempt.
@@ -198,6 +200,7 @@ impl Slot {
     /// Wraps a message that was just read or claimed.
     pub(crate) fn new(entry: Entry, attempts: Attempts, stored_count: StoredCount) -> Self {
         Slot {
+            must_park: !entry.has_payload,
             entry: Arc::new(entry),
             epoch: 0,
             attempts,
@@ -332,7 +335,7 @@ impl Parked {
     /// Lets its next attempt start from `now` on.
     pub(super) fn make_due(&mut self, now: Duration) {
         if let Some(history) = &mut self.history {
-            history.attempts.retry_at = history.attempts.retry_at.min(now);
+            history.attempts.make_due(now);
         }
     }
 

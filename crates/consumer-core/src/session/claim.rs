@@ -204,9 +204,9 @@ impl Claim {
     pub(super) fn start(context: &mut Context<'_>, task: Task, messages: Vec<(EntryId, Attempts)>) -> Self {
         let policy = context.rules().policy;
         // A claim is not an attempt. Otherwise a message that repeatedly crashes the process would also
-        // push the prefetched messages behind it to the limit.
+        // push the prefetched messages behind it to the limit. No attempt follows the claim of a skip.
         let stored = |attempts: &Attempts| match attempts.count {
-            0 => StoredAttempts::READ,
+            0 if task != Task::Skipper => StoredAttempts::READ,
             _ => StoredAttempts::waiting(attempts, &policy, context.now),
         };
         let request = Request::Claim(messages.iter().map(|(id, attempts)| (*id, stored(attempts))).collect());

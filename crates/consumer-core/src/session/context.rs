@@ -58,6 +58,8 @@ pub(crate) struct SessionState {
     /// Why replicas did not confirm the last read, claim or acknowledgement that Redis executed.
     pub(super) unconfirmed: Option<RequestError>,
     pub(super) has_reported_deletion: bool,
+    /// Whether it has seen a message whose producer may not have chosen the shard by the key's hash.
+    pub(super) has_unrouted_message: bool,
 }
 
 impl SessionState {
@@ -77,6 +79,7 @@ impl SessionState {
             failed_keys: FailedKeys::default(),
             unconfirmed: None,
             has_reported_deletion: false,
+            has_unrouted_message: false,
         }
     }
 
@@ -140,6 +143,7 @@ impl<'a> Context<'a> {
             instance_id: self.consumer.instance_id.clone(),
             failure_streak: streak.count() as u64,
             key_list: Some(coverage),
+            are_keys_routed: self.settings().key_field.is_none() && !self.session.has_unrouted_message,
             ..ShardReport::default()
         }
     }

@@ -235,8 +235,9 @@ impl Session {
         let started_ids: BTreeSet<EntryId> = started.iter().map(|(id, _)| *id).collect();
         let mut waiting = context.shard().buffer.miscounted();
         waiting.retain(|(id, _)| !started_ids.contains(id));
+        let policy = context.rules().policy;
         let mut stored: Vec<_> =
-            started.iter().map(|(id, attempts)| (*id, StoredAttempts::stopping(attempts))).collect();
+            started.iter().map(|(id, attempts)| (*id, StoredAttempts::stopping(attempts, &policy))).collect();
         stored.extend(context.stored_as_waiting(&waiting));
         stored.retain(|(id, _)| context.may_store_result(*id));
         if !stored.is_empty() {
@@ -499,6 +500,7 @@ impl Tasks {
         self.acks.stop(context);
         self.reporter.abort(context);
         self.skipper.abort(context);
+        self.skipper.forget_ended(context, &[]);
         context.consumer.scheduler.close_shard(context.session.id.shard);
         context.actions.push(Action::StopWatching(context.session.id));
         if context.lease().phase == Phase::Revoked {

@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use rsc_protocol::backoff::Backoff;
+use rsc_protocol::envelope;
 use rsc_protocol::monitoring::EntryId;
 
 use super::claim::{self, Claim, KeyRead, PendingScan, Selection};
@@ -62,6 +63,8 @@ pub(super) struct Reader {
     growth: usize,
     /// Whether the next read is the first one or follows one that returned messages.
     expects_messages: bool,
+    /// Whether the work in progress has no room for its messages, and loads them only to find a skipped backlog.
+    is_searching: bool,
     /// The last failure, if nothing has succeeded since.
     last_error: Option<RequestError>,
     /// All pending messages up to this ID were read by us or seen in a full scan.
@@ -155,6 +158,7 @@ impl Reader {
             batch_size: 1,
             growth: 4,
             expects_messages: true,
+            is_searching: false,
             last_error: None,
             known_up_to: EntryId::MIN,
             last_read: EntryId::MIN,
@@ -275,6 +279,7 @@ impl Reader {
     }
 
     fn choose_work(&mut self, context: &mut Context<'_>) {
+        self.is_searching = false;
         if !context.has_lease() {
             return;
         }
@@ -294,10 +299,16 @@ impl Reader {
             }
             return;
         }
-        let plan = context
+        let mut plan = context
             .consumer
             .scheduler
             .plan_read(context.session.id.shard, context.consumer.idle_handlers > 0);
+        if (plan.messages == 0 || plan.only_sweeps)
+            && let Some(messages) = self.search_size(context)
+        {
+            self.is_searching = true;
+            plan = ReadPlan { messages, only_sweeps: false, ..plan };
+        }
         if plan.messages == 0 || context.lease_remaining() <= READ_MARGIN {
             // Room also comes from other shards, from idle handlers, and from calls that turn out to be long.
             return context.wake_at(context.now + RECHECK_INTERVAL);
@@ -311,6 +322,14 @@ impl Reader {
             Some(load) => self.reserve_and_load(context, load, &plan),
             None => self.check_why_blocked(context),
         }
+    }
+
+    /// Returns how many messages to load without room for them, if a skipped backlog is not read to its end.
+    ///
+    /// Only the handlers make room, and a skip must not wait for them.
+    fn search_size(&self, context: &Context<'_>) -> Option<usize> {
+        context.shard().buffer.end_of_backlogs().filter(|id| !self.has_read_up_to(*id))?;
+        context.consumer.scheduler.room_to_park(context.session.id.shard, skipper::MAX_BATCH_BYTES)
     }
 
     fn choose_load(&mut self, context: &mut Context<'_>, plan: &ReadPlan) -> Option<Load> {
@@ -351,10 +370,15 @@ impl Reader {
     }
 
     /// Asks Redis for up to `count` messages, once `bytes` are reserved for them.
-    fn load(&mut self, context: &mut Context<'_>, load: Load, count: usize, bytes: usize) {
+    fn load(&mut self, context: &mut Context<'_>, load: Load, mut count: usize, bytes: usize) {
         if !context.try_reserve(Task::Reader, bytes) {
-            self.state = State::AwaitingMemory { load, count, bytes };
-            return;
+            let Some(search_size) = self.search_size(context) else {
+                self.state = State::AwaitingMemory { load, count, bytes };
+                return;
+            };
+            context.release_memory(Task::Reader);
+            self.is_searching = true;
+            count = count.min(search_size);
         }
         self.has_just_swept = matches!(load, Load::Pending(List::Sweep, _));
         match load {
@@ -585,6 +609,8 @@ impl Reader {
             self.grow_batch(context, slots.iter().filter(|slot| slot.entry.has_payload).count());
             context.session.read_at = context.now;
             report_keyless(context, &slots);
+            context.session.has_unrouted_message |=
+                slots.iter().any(|slot| slot.entry.reserved(envelope::EPOCH).is_none());
         }
         if epochs::assign(context, &mut slots) {
             self.send(context, Request::ReadEpoch, State::VerifyingEpochs(slots, source));
@@ -594,7 +620,10 @@ impl Reader {
     }
 
     /// Buffers messages, and goes on with the work that has found them.
-    fn push(&mut self, context: &mut Context<'_>, slots: Vec<Slot>, source: Source) {
+    fn push(&mut self, context: &mut Context<'_>, mut slots: Vec<Slot>, source: Source) {
+        if self.is_searching {
+            slots.iter_mut().for_each(|slot| slot.must_park = true);
+        }
         match source {
             Source::Pending { list: List::FullScan, scan, rows, .. } => {
                 self.scan = (!scan.is_complete).then_some(scan);

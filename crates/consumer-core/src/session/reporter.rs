@@ -88,7 +88,11 @@ impl Reporter {
 
     /// Returns whether the shard has nothing to report, and Redis says so.
     fn is_idle(&self, context: &Context<'_>, reader: &Reader) -> bool {
+        // Only a handler can move such a line, and the skip of an unread backlog must not wait for one.
+        let is_stuck_in_line =
+            reader.is_awaiting_memory() && context.consumer.budget.stalled_for(context.now) >= INTERVAL;
         !context.shard().has_unfinished()
+            && !is_stuck_in_line
             && self.requests.is_empty()
             && context.session.key_list.is_empty()
             && context.session.stored_report == idle_report(context, reader).encode()
@@ -132,7 +136,7 @@ impl Reporter {
             }
             (State::ReadingRequests, Ok(Reply::Requests(requests))) => {
                 apply_skips(context, &requests);
-                skipper.forget_ended(&requests);
+                skipper.forget_ended(context, &requests);
                 self.retried = apply_retries(context, &requests);
                 self.requests = requests;
                 // The buffer may have been cleared during this round.
@@ -248,6 +252,7 @@ impl Reporter {
             has_idle_handlers: (!summary.keys.is_empty() || queued_id.is_some())
                 && context.consumer.idle_handlers > 0,
             has_unread: shard.buffer.has_unread(),
+            unlisted_id: shard.buffer.oldest_unlisted().filter(|_| !mutant!(UnlistedKeysNotReported)),
             keys: summary.keys,
             queued_id,
             ..context.empty_report(coverage)

@@ -1,7 +1,7 @@
 //! Dead-letters or discards messages on an operator's request (protocol: "Requests").
 //!
 //! The buffer keeps such messages from the handlers, and the skipper takes their place, so it needs no free
-//! one. The fetcher loads a key's backlog as usual. A single message can be anywhere, so the skipper claims it.
+//! one. It claims each batch itself, because the buffer's memory may be waiting for the handlers too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,12 +19,13 @@ use crate::interface::notice::{Notice, Work};
 use crate::interface::request::{Answer, DeadLetter, Reply, Request};
 use crate::model::entry::Entry;
 use crate::model::ids::Task;
+use crate::model::retry::Attempts;
 use crate::schedule::Slot;
 use crate::shared::overdraft::Overdraft;
 
 /// The most bytes of messages in a batch, unless it has only one. Redis stores a batch with one script, and
 /// Lua cannot unpack the fields of a much larger message.
-const MAX_BATCH_BYTES: usize = 256 * 1_024;
+pub(super) const MAX_BATCH_BYTES: usize = 256 * 1_024;
 const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
 const MAX_BACKOFF: Duration = Duration::from_secs(1);
 
@@ -35,11 +36,20 @@ pub(super) struct Skipper {
     source: Source,
     messages: Pace,
     backlogs: Pace,
-    /// The last message of each backlog that has left the buffer for the list of acknowledgements.
-    last_skipped: BTreeMap<Vec<u8>, EntryId>,
+    discards: Pace,
+    /// By the backlog's key.
+    progress: BTreeMap<Vec<u8>, BacklogProgress>,
 }
 
-/// How fast one kind of skip may go on. A full Redis that refuses one kind must not stop the other.
+/// The messages of one key that have left the buffer for the list of acknowledgements.
+#[derive(Debug, Default)]
+struct BacklogProgress {
+    last_id: EntryId,
+    dead_lettered: usize,
+    discarded: usize,
+}
+
+/// How fast one kind of skip may go on. A full Redis that refuses one kind must not stop the others.
 #[derive(Debug)]
 struct Pace {
     overdraft: Overdraft,
@@ -64,10 +74,10 @@ enum State {
     Writing(DeadLetterWrite),
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 enum Source {
     /// The first messages of a key whose backlog is skipped.
-    Backlog,
+    Backlog(BacklogRequest),
     /// Single messages in the buffer.
     Buffered,
     /// Single messages that the reader has not claimed.
@@ -78,10 +88,11 @@ impl Skipper {
     pub(super) fn new() -> Self {
         Skipper {
             state: State::Idle,
-            source: Source::Backlog,
+            source: Source::Buffered,
             messages: Pace::new(),
             backlogs: Pace::new(),
-            last_skipped: BTreeMap::new(),
+            discards: Pace::new(),
+            progress: BTreeMap::new(),
         }
     }
 
@@ -95,32 +106,33 @@ impl Skipper {
         !self.is_idle() && self.source == Source::Unclaimed
     }
 
-    /// Discards the messages that are ready for that, and starts on the next dead letters.
+    /// Starts on the next messages that are ready to be skipped.
     pub(super) fn advance(&mut self, context: &mut Context<'_>) {
-        if !context.has_lease() {
-            return;
-        }
-        // A discard must not wait for copies that a full Redis refuses, because it is the way out.
-        while let Some((slots, _)) = context.shard().buffer.next_of_backlog(is_discard, usize::MAX) {
-            let entries: Vec<_> = slots.into_iter().map(|slot| slot.entry).collect();
-            self.finish_backlog(context, &entries);
-        }
-        if !self.is_idle() {
+        if !self.is_idle() || !context.has_lease() {
             return;
         }
         let messages = context.shard().buffer.next_skipped(MAX_BATCH_BYTES);
         if !messages.is_empty() && context.has_reached(self.messages.resume_at) {
-            let ids = messages.iter().map(|(id, _)| *id).collect();
-            self.source = Source::Buffered;
-            self.state = State::Claiming(ids, Claim::start(context, Task::Skipper, messages));
-        } else if context.has_reached(self.backlogs.resume_at)
-            && let Some((slots, Disposal::DeadLetter { requester })) =
-                context.shard().buffer.next_of_backlog(|disposal| !is_discard(disposal), MAX_BATCH_BYTES)
-        {
-            let letters = slots.iter().map(|slot| to_dead_letter(slot, &requester)).collect();
-            self.source = Source::Backlog;
-            self.state = State::Writing(DeadLetterWrite::start(context, Task::Skipper, letters));
+            return self.claim(context, Source::Buffered, messages);
         }
+        if !context.shard().buffer.has_backlogs() {
+            return;
+        }
+        let may_discard = context.has_reached(self.discards.resume_at);
+        let may_copy = context.has_reached(self.backlogs.resume_at);
+        let is_wanted =
+            |disposal: &Disposal| if *disposal == Disposal::Discard { may_discard } else { may_copy };
+        if let Some(batch) =
+            context.update_shard(|shard| shard.buffer.next_of_backlog(is_wanted, MAX_BATCH_BYTES))
+        {
+            self.claim(context, Source::Backlog(batch.request), batch.messages);
+        }
+    }
+
+    fn claim(&mut self, context: &mut Context<'_>, source: Source, messages: Vec<(EntryId, Attempts)>) {
+        let ids = messages.iter().map(|(id, _)| *id).collect();
+        self.source = source;
+        self.state = State::Claiming(ids, Claim::start(context, Task::Skipper, messages));
     }
 
     /// Starts on the skipped messages that the buffer lacks. The reader must not be loading any.
@@ -162,18 +174,38 @@ impl Skipper {
         }
     }
 
-    /// Dead-letters those of the messages `ids` that are still pending and exist, and forgets the others.
-    fn on_claimed(&mut self, context: &mut Context<'_>, ids: &[EntryId], slots: Vec<Slot>) {
+    /// Skips those of the messages `ids` that are still pending and exist, and forgets the others.
+    fn on_claimed(&mut self, context: &mut Context<'_>, ids: &[EntryId], mut slots: Vec<Slot>) {
         let claimed: BTreeSet<EntryId> = slots.iter().map(|slot| slot.entry.position).collect();
-        for id in ids.iter().filter(|id| !claimed.contains(id)) {
-            context.update_shard(|shard| shard.forget_skipped(*id));
+        let missing = ids.iter().copied().filter(|id| !claimed.contains(id));
+        let Source::Backlog(request) = self.source.clone() else {
+            context.update_shard(|shard| missing.for_each(|id| shard.forget_skipped(id)));
+            return self.write(context, slots, None);
+        };
+        let queue_id = context.shard().buffer.queue_for(Some(&request.key));
+        context.update_shard(|shard| shard.forget(missing.map(|id| (id, queue_id))));
+        if let Some(position) = slots.iter().position(|slot| slot.entry.key() != Some(&request.key)) {
+            context.update_shard(|shard| {
+                shard.buffer.pass_other_key(&request.key, slots[position].entry.position)
+            });
+            slots.truncate(position);
         }
+        match &request.disposal {
+            Disposal::DeadLetter { requester } => self.write(context, slots, Some(requester)),
+            Disposal::Discard => {
+                self.finish(context, &Vec::from_iter(slots.into_iter().map(|slot| slot.entry)))
+            }
+        }
+    }
+
+    /// Starts to store dead letters. Without a `backlog_requester`, each message has a request of its own.
+    fn write(&mut self, context: &mut Context<'_>, slots: Vec<Slot>, backlog_requester: Option<&String>) {
         let buffer = &context.shard().buffer;
         let mut letters = Vec::new();
         let mut bytes = 0;
         for mut slot in slots {
-            // A discard may have taken the message meanwhile.
-            let Some(requester) = buffer.skip_requests().get(&slot.entry.position) else { continue };
+            let own_requester = buffer.skip_requests().get(&slot.entry.position);
+            let Some(requester) = backlog_requester.or(own_requester) else { continue };
             // The size of an unclaimed message was only an estimate.
             bytes += slot.entry.size;
             if bytes > MAX_BATCH_BYTES && !letters.is_empty() {
@@ -181,7 +213,7 @@ impl Skipper {
             }
             let row = context.session.key_list.row_of(&slot.entry);
             context.rules().inherit_attempts(&mut slot, row);
-            slot.failure = buffer.failure_of_skipped(slot.entry.position).or(slot.failure);
+            slot.failure = buffer.failure_of(&slot.entry).or(slot.failure);
             letters.push(to_dead_letter(&slot, requester));
         }
         if !letters.is_empty() {
@@ -192,13 +224,7 @@ impl Skipper {
     fn on_write_answer(&mut self, context: &mut Context<'_>, mut write: DeadLetterWrite, answer: Answer) {
         match write.on_answer(context, answer, &mut self.pace().overdraft) {
             WriteProgress::Waiting => self.state = State::Writing(write),
-            WriteProgress::Stored => {
-                self.pace().backoff.reset();
-                match self.source {
-                    Source::Backlog => self.finish_backlog(context, &write.entries()),
-                    Source::Buffered | Source::Unclaimed => finish_messages(context, &write.entries()),
-                }
-            }
+            WriteProgress::Stored => self.finish(context, &write.entries()),
             WriteProgress::Failed(failure) => {
                 self.back_off(context, Work::DeadLetter(write.entries().swap_remove(0)), failure);
             }
@@ -216,31 +242,47 @@ impl Skipper {
     /// Returns the pace of the batch in progress.
     fn pace(&mut self) -> &mut Pace {
         match self.source {
-            Source::Backlog => &mut self.backlogs,
+            Source::Backlog(BacklogRequest { disposal: Disposal::Discard, .. }) => &mut self.discards,
+            Source::Backlog(_) => &mut self.backlogs,
             Source::Buffered | Source::Unclaimed => &mut self.messages,
         }
     }
 
-    /// Has consecutive messages of one key acknowledged.
-    fn finish_backlog(&mut self, context: &mut Context<'_>, entries: &[Arc<Entry>]) {
+    /// Has the messages of the batch in progress acknowledged.
+    fn finish(&mut self, context: &mut Context<'_>, entries: &[Arc<Entry>]) {
+        self.pace().backoff.reset();
         context.update_shard(|shard| shard.finish_skipped(entries));
-        if let Some(last) = entries.last()
-            && let Some(key) = last.key()
-            && self.last_skipped.insert(key.to_vec(), last.position).is_none()
-        {
+        let Source::Backlog(request) = &self.source else {
+            return entries.iter().for_each(|entry| context.report(Notice::Skipped(entry.position)));
+        };
+        let Some(last) = entries.last() else { return };
+        if !self.progress.contains_key(&request.key) {
             context.report(Notice::SkippingBacklog(Arc::clone(&entries[0])));
+        }
+        let progress = self.progress.entry(request.key.clone()).or_default();
+        progress.last_id = last.position;
+        match request.disposal {
+            Disposal::DeadLetter { .. } => progress.dead_lettered += entries.len(),
+            Disposal::Discard => progress.discarded += entries.len(),
         }
     }
 
     /// Returns whether Redis has confirmed the acknowledgements of all that was skipped for a request.
     pub(super) fn is_acknowledged(&self, context: &Context<'_>, request: &BacklogRequest) -> bool {
-        self.last_skipped.get(&request.key).is_none_or(|id| !context.shard().unacknowledged().contains(id))
+        let unacknowledged = context.shard().unacknowledged();
+        self.progress.get(&request.key).is_none_or(|progress| !unacknowledged.contains(&progress.last_id))
     }
 
-    /// Forgets what it has kept for requests that have ended, given the `requests` that remain.
-    pub(super) fn forget_ended(&mut self, requests: &[KeyRequest]) {
+    /// Logs and forgets what it has done for requests that have ended, given the `requests` that remain.
+    pub(super) fn forget_ended(&mut self, context: &mut Context<'_>, requests: &[KeyRequest]) {
         let keys: BTreeSet<&Vec<u8>> = backlog_requests(requests).map(|request| &request.key).collect();
-        self.last_skipped.retain(|key, _| keys.contains(key));
+        self.progress.retain(|key, &mut BacklogProgress { dead_lettered, discarded, .. }| {
+            let remains = keys.contains(key);
+            if !remains {
+                context.report(Notice::SkippedBacklog { key: key.clone(), dead_lettered, discarded });
+            }
+            remains
+        });
         if keys.is_empty() {
             self.backlogs.overdraft = Overdraft::default();
         }
@@ -259,13 +301,6 @@ pub(super) fn apply_skips(context: &mut Context<'_>, requests: &[KeyRequest]) {
     });
 }
 
-fn finish_messages(context: &mut Context<'_>, entries: &[Arc<Entry>]) {
-    context.update_shard(|shard| shard.finish_skipped(entries));
-    for entry in entries {
-        context.report(Notice::Skipped(entry.position));
-    }
-}
-
 /// Returns each message that is skipped singly, with its requester.
 fn message_requests(requests: &[KeyRequest]) -> impl Iterator<Item = (EntryId, String)> {
     requests.iter().filter_map(|request| match request {
@@ -279,10 +314,6 @@ fn backlog_requests(requests: &[KeyRequest]) -> impl Iterator<Item = &BacklogReq
         KeyRequest::SkipBacklog(backlog) => Some(backlog),
         KeyRequest::Retry { .. } | KeyRequest::Skip { .. } => None,
     })
-}
-
-fn is_discard(disposal: &Disposal) -> bool {
-    *disposal == Disposal::Discard
 }
 
 fn to_dead_letter(slot: &Slot, requester: &str) -> DeadLetter {

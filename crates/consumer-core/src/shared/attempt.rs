@@ -106,9 +106,8 @@ impl Rules {
     ///
     /// Returns a notice if its crashes have made it a dead letter.
     pub(crate) fn inherit_attempts(&self, slot: &mut Slot, row: Option<&ListedKey>) -> Option<Notice> {
-        let listed_time = Duration::from_millis(row.and_then(|row| row.failing_ms).unwrap_or(0));
-        let at_next_attempt = self.min_failing_time(slot.entry.position, &slot.attempts, listed_time);
-        let failing_for = at_next_attempt.saturating_sub(slot.attempts.retry_at.saturating_sub(self.now));
+        let listed_time = row.map(|row| self.listed_failing_time(row, &slot.attempts)).unwrap_or_default();
+        let failing_for = listed_time.max(slot.attempts.min_failing_time(self.now));
         if slot.attempts.is_prime_suspect() {
             slot.blame_for_crash(CRASH_ERROR.into(), failing_for, &self.policy);
         } else if slot.attempts.failures() > 0 {
@@ -126,14 +125,13 @@ impl Rules {
             .then(|| failure_notice(slot, Consequence::DeadLetter { deliveries: slot.attempts.count }))
     }
 
-    /// Returns the least time that a message will have been failing at its next attempt.
-    ///
-    /// `listed_time` is what a former owner has measured. The message's age limits the result, because another
-    /// session may have had shorter delays.
-    fn min_failing_time(&self, id: EntryId, attempts: &Attempts, listed_time: Duration) -> Duration {
-        let next_attempt_at = self.clock_origin + self.now.max(attempts.retry_at);
-        let age = next_attempt_at.saturating_sub(Duration::from_millis(id.milliseconds));
-        self.policy.min_failing_time(attempts.failures()).max(listed_time).min(age)
+    /// Returns the time of failing that a former owner has listed, without the part that has yet to pass.
+    fn listed_failing_time(&self, row: &ListedKey, attempts: &Attempts) -> Duration {
+        // The row may still count on a delay that an operator has ended since.
+        let listed_due_at = row.due_at.filter(|_| row.state == KeyState::Failing).unwrap_or(0);
+        let due =
+            Duration::from_millis(listed_due_at).saturating_sub(self.clock_origin).max(attempts.retry_at);
+        Duration::from_millis(row.failing_ms.unwrap_or(0)).saturating_sub(due.saturating_sub(self.now))
     }
 }
 
@@ -364,17 +362,18 @@ impl Attempt {
     /// Returns how long the message has been failing before the attempt that has just ended is counted.
     fn failing_for(&self, rules: &Rules) -> Duration {
         let slot = &self.taken.slot;
-        match &slot.failure {
-            Some(failure) => failure.failing_time.at(rules.now),
-            None => rules.min_failing_time(self.id(), &slot.attempts, Duration::ZERO),
-        }
+        let measured = slot.failure.as_ref().map(|failure| failure.failing_time.at(rules.now));
+        measured.unwrap_or_default().max(slot.attempts.min_failing_time(rules.now))
     }
 
     /// Sets the time of the next attempt after a failure, and returns the delay.
     fn schedule_retry(&mut self, rules: &Rules) -> Duration {
+        let failing_for = self.failing_for(rules);
         let attempts = &mut self.taken.slot.attempts;
         attempts.retry_at = rules.policy.retry_at(attempts.failures(), rules.now);
-        attempts.retry_at.saturating_sub(rules.now)
+        let delay = attempts.retry_at.saturating_sub(rules.now);
+        attempts.failing_at_retry = failing_for.saturating_add(delay);
+        delay
     }
 
     fn put_back_notice(&self, reason: Arc<str>) -> Notice {

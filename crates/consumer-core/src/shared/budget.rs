@@ -88,6 +88,12 @@ impl Budget {
         }
     }
 
+    /// Returns for how long the line has not moved, although no read or fetch is in progress.
+    pub(crate) fn stalled_for(&self, now: Duration) -> Duration {
+        let is_stalled = !self.waiting.is_empty() && self.reservations.is_empty();
+        if is_stalled { now.saturating_sub(self.stalled_since) } else { Duration::ZERO }
+    }
+
     /// Returns the waiting loader that would get its reservation now.
     pub(crate) fn next_to_serve(&self, demand: Demand) -> Option<Loader> {
         let first = *self.waiting.front()?;

@@ -75,6 +75,15 @@ fn key_is_listed_until_it_recovers() {
 }
 
 #[test]
+fn report_has_the_oldest_waiting_message_whose_key_is_not_listed() {
+    let mut world = World::default();
+    let consumer = world.start(&format!("{}bb", "a".repeat(20)));
+    world.wait(consumer, SECOND);
+    let report = ShardReport::decode(world.consumers[&consumer].report.as_bytes()).unwrap();
+    assert_eq!(report.unlisted_id, Some(id(21)));
+}
+
+#[test]
 fn blocked_shard_says_nothing_about_its_other_keys() {
     let mut world = World { order: Order::Shard, ..World::default() };
     let consumer = world.start("aba");
@@ -236,7 +245,10 @@ fn backlog_waits_for_a_running_call() {
 
     world.end(consumer, running, &Outcome::Handled);
     assert_eq!(world.take(consumer, CallKind::Pull), None);
-    world.wait(consumer, 3 * SECOND);
+    let logs_count = |action: &Action| {
+        matches!(action, Action::Report { notice: Notice::SkippedBacklog { discarded: 2, .. }, .. })
+    };
+    assert!(world.wait(consumer, 3 * SECOND).iter().any(logs_count));
     let fixture = &world.consumers[&consumer];
     assert_eq!(fixture.acknowledged, [1, 2, 3]);
     assert!(fixture.dead_letters.is_empty() && fixture.requests.is_empty());
@@ -247,15 +259,13 @@ fn backlog_in_shard_order_leaves_the_other_keys_to_the_handler() {
     let mut world = World { order: Order::Shard, ..World::default() };
     let consumer = world.start("aaba");
     world.skip_backlog(consumer, "a", 4, copy());
-    assert_eq!(world.consumers[&consumer].dead_letters, [[1, 2]]);
+    assert_eq!(world.consumers[&consumer].dead_letters, [[1, 2, 4]]);
 
     let limits = BatchLimits { messages: 10, per_key: 10 };
     let actions =
         world.handle(consumer, Event::HandlerFree { limits, kind: CallKind::Handler, has_waited: false });
     let tickets: Vec<Ticket> = actions.chunks(1).filter_map(ticket).collect();
     assert_eq!(tickets.len(), 1);
-    world.end(consumer, tickets[0], &Outcome::Handled);
-    assert_eq!(world.consumers[&consumer].dead_letters.concat(), [1, 2, 4]);
 }
 
 #[test]

@@ -13,7 +13,7 @@ use rsc_protocol::key_operations::SkippedBacklog;
 use rsc_protocol::key_requests::{BacklogRequest, Disposal, KeyRequest, MAX_REQUESTS_BYTES};
 use rsc_protocol::keys::{dead_letter_key, shard_key};
 use rsc_protocol::monitoring::{EntryId, FieldText};
-use rsc_protocol::pending::{KeyState, SkipLimit, SkipRequest, SkipResponse};
+use rsc_protocol::pending::{SkipLimit, SkipRequest, SkipResponse};
 use rsc_protocol::search::MessageRef;
 use rsc_protocol::selection::Selection;
 use rsc_store::ShardView;
@@ -24,7 +24,8 @@ use super::scan::newest_id;
 use super::stream::failed;
 use super::{DataOperations, selection};
 use crate::admin::validate::require_reason;
-use crate::query::key_status;
+use crate::query::key_status::{self, KeyViews};
+use crate::stream::groups::load_group;
 
 /// One request to skip a key's backlog.
 struct BacklogSkip {
@@ -73,10 +74,16 @@ impl DataOperations {
         self.run_request("skip", dry_run, operation).await
     }
 
-    /// Returns a warning if a selection that has found nothing names a key whose status is unknown.
+    pub(super) async fn read_key_views(&self, group: &Group, key: &FieldText) -> Result<KeyViews> {
+        let views = KeyViews::read(&self.storage, self.storage.messages()?, group, key).await;
+        views.map_err(failed("read blocked keys", group.key.stream_prefix()))
+    }
+
+    /// Returns a warning if a selection that has found nothing names a key whose status is unknown, or whose
+    /// shard is behind.
     pub(super) async fn warn_of_unknown_key(&self, group: &Group, selection: &Selection) -> Option<String> {
         let key = selection.key.as_ref()?;
-        let status = key_status::read(&self.storage, self.storage.messages().ok()?, group, key).await.ok()?;
+        let status = self.read_key_views(group, key).await.ok()?.status(group, key);
         Some(format!("the key may be waiting all the same: {}", status.reason?))
     }
 }
@@ -84,16 +91,23 @@ impl DataOperations {
 impl BacklogSkip {
     async fn run(&self, limit: Option<&BTreeSet<MessageRef>>, dry_run: bool) -> Result<SkipResponse> {
         let storage = &self.data.storage;
-        let messages = storage.messages()?;
-        let group = self.data.load_group_for_requests(&self.group, None).await?;
-        let last_ids = self.last_ids(&group, limit).await?;
+        let group = load_group(&self.data.catalog, &self.group).await?;
+        let views = self.data.read_key_views(&group, &self.key).await?;
+        let status = views.status(&group, &self.key);
+        let shards = match limit {
+            Some(limit) => {
+                let read_set = group.read_set();
+                limit.iter().map(|last| last.shard_index).filter(|shard| read_set.contains(*shard)).collect()
+            }
+            None => views.shards_of_key(&group, &self.key),
+        };
+        let last_ids = self.last_ids(&shards, limit).await?;
+        let group = self.data.load_group_for_requests(&self.group, &shards).await?;
         let dead_letter_key = dead_letter_key(&self.group);
         if self.disposal != Disposal::Discard {
             // Fails if the key has another type.
             newest_id(storage, &dead_letter_key).await?;
         }
-        let status = key_status::read(storage, messages, &group, &self.key).await;
-        let status = status.map_err(failed("read blocked keys", self.group.stream_prefix()))?;
 
         let being_read = key_status::shards_being_read(&group);
         let unfinished = if dry_run {
@@ -105,10 +119,11 @@ impl BacklogSkip {
         };
         let to_reference = |(&shard_index, &id)| MessageRef { id, shard_index };
         let confirmed = SkipLimit { only: None, last_ids: Some(last_ids.iter().map(to_reference).collect()) };
+        // Nobody has counted the messages of a key that is not listed.
+        let waiting = status.waiting.filter(|_| !status.shards.is_empty());
         let backlog = SkippedBacklog {
-            waiting: status.waiting,
-            // A key that is not listed can have a few messages that wait for their turn.
-            is_lower_bound: status.is_lower_bound || status.state == KeyState::Ok,
+            waiting,
+            is_lower_bound: status.is_lower_bound || waiting.is_none(),
             is_finished: !dry_run && unfinished.is_empty(),
             shards_without_owner: unfinished
                 .into_iter()
@@ -116,6 +131,13 @@ impl BacklogSkip {
                 .collect(),
         };
         let mut warnings = Vec::new();
+        if backlog.is_lower_bound {
+            warnings.push(
+                "the number of the key's messages is unknown and can be large, because the request also covers \
+                 unread ones; the consumers log how many they skip"
+                    .to_owned(),
+            );
+        }
         if self.disposal != Disposal::Discard && !backlog.is_finished && self.is_redis_full().await {
             warnings.push(
                 "Redis is full, so the copies advance only as retention trims their originals; if they stop, \
@@ -133,15 +155,15 @@ impl BacklogSkip {
         })
     }
 
-    /// Returns the present end of each shard in the read set, or else the ends that the caller has confirmed.
+    /// Returns the present end of each of `shards`, or else the ends that the caller has confirmed.
     ///
     /// A shard that has joined the read set since the dry run has only later messages, and one that has left
     /// it has no unfinished ones. Neither needs a request.
-    async fn last_ids(&self, group: &Group, limit: Option<&BTreeSet<MessageRef>>) -> Result<LastIds> {
+    async fn last_ids(&self, shards: &ShardSet, limit: Option<&BTreeSet<MessageRef>>) -> Result<LastIds> {
         let prefix = self.group.stream_prefix();
         let name = self.group.consumer_group();
         let messages = self.data.storage.messages()?;
-        let views = messages.shard_views(prefix, name, &group.read_set().to_set(), &ShardSet::new()).await;
+        let views = messages.shard_views(prefix, name, shards, &ShardSet::new()).await;
         let confirmed: Option<LastIds> =
             limit.map(|limit| limit.iter().map(|last| (last.shard_index, last.id)).collect());
         let mut last_ids = LastIds::new();

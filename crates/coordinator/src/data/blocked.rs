@@ -19,6 +19,8 @@ pub(super) struct Blocked {
     pub(super) rows: BTreeMap<EntryId, KeyReport>,
     /// The number of blocked keys that are not among the rows, but could match.
     pub(super) unlisted: u64,
+    /// The report, without its rows.
+    pub(super) report: ShardReport,
     /// The rows that the key list has under the hash and the start of the selected key.
     of_selected_key: BTreeSet<EntryId>,
 }
@@ -53,17 +55,18 @@ impl Blocked {
         let is_certain = !view.rows.is_empty() || (is_stored && !view.is_cut_short);
         let of_selected_key = view.rows.iter().map(|row| row.id).collect();
         report.add_listed(view.rows);
-        let Blocked { mut rows, unlisted, .. } = Blocked::of(report);
+        let Blocked { mut rows, unlisted, report, .. } = Blocked::of(report);
         let start = shorten_key(key);
         rows.retain(|_, row| row.key.as_ref().is_none_or(|reported| *reported == start));
-        Ok(Some(Blocked { rows, unlisted: if is_certain { 0 } else { unlisted }, of_selected_key }))
+        Ok(Some(Blocked { rows, unlisted: if is_certain { 0 } else { unlisted }, report, of_selected_key }))
     }
 
-    fn of(report: ShardReport) -> Self {
+    fn of(mut report: ShardReport) -> Self {
         let listed = report.keys.iter().filter(|row| row.state != KeyState::Busy).count();
         Blocked {
             unlisted: report.blocked_keys.saturating_sub(listed as u64),
-            rows: report.keys.into_iter().map(|row| (row.id, row)).collect(),
+            rows: report.keys.drain(..).map(|row| (row.id, row)).collect(),
+            report,
             of_selected_key: BTreeSet::new(),
         }
     }

@@ -45,10 +45,14 @@ pub(super) struct ShardRequests {
     pub(super) stored: usize,
 }
 
-/// Returns whether `report` is the promise of `owner` to follow requests.
+/// Returns whether `owner` has promised to follow requests in `report`, or can be expected to.
+///
+/// A new owner stores its first report only after `on_assigned`, which can take long. Until then, the former
+/// owner's promise counts, unless the heartbeats show a client without the protocol's extensions.
 pub(super) fn follows_requests(group: &Group, owner: &str, report: Option<&ShardReport>) -> bool {
-    report
-        .is_some_and(|report| report.is_from(owner, group.instance_id_of(owner)) && report.key_list.is_some())
+    let Some(report) = report.filter(|report| report.key_list.is_some()) else { return false };
+    report.is_from(owner, group.instance_id_of(owner))
+        || group.members.get(owner).is_some_and(|member| member.keeps_order)
 }
 
 /// Returns the error for shards whose lists have taken no request.
@@ -85,21 +89,17 @@ impl DataOperations {
         self.tasks.run_detached((!dry_run).then_some(InDoubt::KeyRequest), counted).await
     }
 
-    /// Loads a group whose owners have all promised to follow requests, or `only` those of some shards.
+    /// Loads a group in which the owners of `shards` all follow requests.
     ///
     /// # Errors
     /// Same as [`load_group`], plus `SKIP_NOT_SUPPORTED`.
-    pub(super) async fn load_group_for_requests(
-        &self,
-        key: &GroupKey,
-        only: Option<&ShardSet>,
-    ) -> Result<Group> {
+    pub(super) async fn load_group_for_requests(&self, key: &GroupKey, shards: &ShardSet) -> Result<Group> {
         let deadline = Instant::now() + FIRST_REPORT_WAIT;
         loop {
             let group = load_group(&self.catalog, key).await?;
-            let is_checked = |shard: &u32| only.is_none_or(|only| only.contains(*shard));
-            let shards = group.owners().into_keys().filter(is_checked).collect();
-            let Some(refusal) = self.find_unsupported_owner(&group, shards).await? else { return Ok(group) };
+            let Some(refusal) = self.find_unsupported_owner(&group, shards.iter().collect()).await? else {
+                return Ok(group);
+            };
             if Instant::now() >= deadline {
                 return Err(refusal);
             }

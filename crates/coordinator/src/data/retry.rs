@@ -19,11 +19,12 @@ use tokio::time::Instant;
 
 use super::DataOperations;
 use super::blocked::{Blocked, Unexamined};
-use super::requests::{BATCH_SIZE, MAX_DURATION, ShardRequests};
+use super::requests::{BATCH_SIZE, MAX_DURATION, ShardRequests, follows_requests};
 use super::selection::{self, ErrorCounts, matches_error, matches_key};
 use super::skip_targets::read_pending;
 use crate::admin::validate::check_request;
 use crate::query::key_status;
+use crate::stream::groups::load_group;
 
 /// The most messages that one request retries.
 const MAX_TARGETS: usize = 100_000;
@@ -42,7 +43,7 @@ struct Retry {
     deadline: Instant,
 }
 
-/// A pending message that waits for another attempt.
+/// A pending message that waits for another attempt, or may soon.
 struct Target {
     id: EntryId,
     deliveries: u64,
@@ -72,9 +73,14 @@ impl DataOperations {
 
 impl Retry {
     async fn run(&self, dry_run: bool) -> Result<RetryResponse> {
-        let group = self.data.load_group_for_requests(&self.group, None).await?;
+        let mut group = load_group(&self.data.catalog, &self.group).await?;
         let mut response = RetryResponse { dry_run, ..RetryResponse::default() };
-        let targets = self.select(&group, &mut response).await?;
+        let (mut targets, unexamined) = self.select(&group, &mut response).await?;
+        // The messages may be with an owner that has just started, or that has to be refused.
+        if targets.is_empty() && !unexamined.is_empty() {
+            group = self.data.load_group_for_requests(&self.group, &unexamined).await?;
+            (targets, _) = self.select(&group, &mut response).await?;
+        }
         let being_read = key_status::shards_being_read(&group);
         let to_request = |target: &Target| KeyRequest::Retry { id: target.id, attempts: target.deliveries };
         let to_requests = |(&shard, targets): (&u32, &Vec<Target>)| ShardRequests {
@@ -117,22 +123,30 @@ impl Retry {
     }
 
     /// Finds the targets of the shards that have any, and notes in `response` what it leaves out.
+    ///
+    /// Also returns the shards that it could not examine.
     async fn select(
         &self,
         group: &Group,
         response: &mut RetryResponse,
-    ) -> Result<BTreeMap<u32, Vec<Target>>> {
-        let read_set: Vec<u32> = group.read_set().iter().collect();
+    ) -> Result<(BTreeMap<u32, Vec<Target>>, ShardSet)> {
+        let searched: Vec<u32> = match &self.selection.key {
+            Some(key) => {
+                self.data.read_key_views(group, key).await?.shards_of_key(group, key).iter().collect()
+            }
+            None => group.read_set().iter().collect(),
+        };
+        let owners = &group.owners();
         let mut unexamined = Unexamined::default();
         let mut room = MAX_TARGETS;
         let mut shards = BTreeMap::new();
         let select_in = |shard: u32| async move {
             let mut unexamined = Unexamined::default();
-            let targets = self.select_in(shard, &mut unexamined).await?;
+            let targets = self.select_in(group, shard, owners.get(&shard).copied(), &mut unexamined).await?;
             Ok::<_, CoordinatorError>((shard, targets, unexamined))
         };
         let concurrency = self.data.storage.concurrency(CONCURRENT_SHARDS);
-        let mut selections = stream::iter(read_set).map(select_in).buffered(concurrency);
+        let mut selections = stream::iter(searched).map(select_in).buffered(concurrency);
         while let Some((shard, mut targets, left_out)) = selections.try_next().await? {
             unexamined.keys += left_out.keys;
             unexamined.shards.extend(left_out.shards.iter());
@@ -144,10 +158,16 @@ impl Retry {
             }
         }
         response.warnings = unexamined.warnings();
-        Ok(shards)
+        Ok((shards, unexamined.shards))
     }
 
-    async fn select_in(&self, shard: u32, unexamined: &mut Unexamined) -> Result<Vec<Target>> {
+    async fn select_in(
+        &self,
+        group: &Group,
+        shard: u32,
+        owner: Option<&str>,
+        unexamined: &mut Unexamined,
+    ) -> Result<Vec<Target>> {
         let mut targets = Vec::new();
         let pending = read_pending(&self.data, &self.group, shard, &[]).await?.count;
         if pending == 0 {
@@ -159,14 +179,18 @@ impl Retry {
         } else {
             Blocked::read(&self.data, &self.group, shard, key).await?
         };
-        let Some(blocked) = blocked else {
+        let is_supported = |blocked: &Blocked| {
+            owner.is_none_or(|owner| follows_requests(group, owner, Some(&blocked.report)))
+        };
+        let Some(blocked) = blocked.filter(is_supported) else {
             unexamined.shards.insert(shard);
             return Ok(targets);
         };
         unexamined.keys += blocked.unlisted.min(pending);
         let is_selected = |row: &&KeyReport| {
             let message = MessageRef { id: row.id, shard_index: shard };
-            matches!(row.state, KeyState::Failing | KeyState::Delayed)
+            // The request outlasts a running attempt, and ends the delay that follows it.
+            matches!(row.state, KeyState::Failing | KeyState::Delayed | KeyState::Running | KeyState::Overdue)
                 && matches_key(&self.selection, blocked.whole_key(row.id, key).map(FieldText::as_ref))
                 && matches_error(&self.selection, row.last_error.as_deref())
                 && self.only.as_ref().is_none_or(|only| only.contains(&message))

@@ -140,7 +140,7 @@ impl Skip {
         match scope {
             Scope::One { shard, id } => {
                 let shards = ShardSet::from_iter([*shard]);
-                let group = self.data.load_group_for_requests(&self.group, Some(&shards)).await?;
+                let group = self.data.load_group_for_requests(&self.group, &shards).await?;
                 let targets = skip_targets::by_id(&self.data, &group, *shard, *id).await?;
                 Ok((group, targets))
             }
@@ -150,8 +150,7 @@ impl Skip {
                     skip_targets::by_selection(&self.data, &group, selection, only.as_ref()).await?;
                 // The messages may be with an owner that has just started, or that has to be refused.
                 if targets.found.is_empty() && !targets.unsupported.is_empty() {
-                    group =
-                        self.data.load_group_for_requests(&self.group, Some(&targets.unsupported)).await?;
+                    group = self.data.load_group_for_requests(&self.group, &targets.unsupported).await?;
                     targets =
                         skip_targets::by_selection(&self.data, &group, selection, only.as_ref()).await?;
                 }

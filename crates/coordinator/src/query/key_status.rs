@@ -3,12 +3,15 @@
 //! A key that a consumer takes from a field can be in any shard, so every shard is asked. Each returns
 //! only one page of its key list, so the time does not depend on the number of blocked keys.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
 use futures_util::future::try_join;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use rsc_actors::storage::{Storage, retained};
 use rsc_group_core::{Group, ShardSet};
 use rsc_protocol::Timestamp;
-use rsc_protocol::hash::key_hash;
+use rsc_protocol::hash::{key_hash, shard_of};
 use rsc_protocol::key_list::{Coverage, ListedKey};
 use rsc_protocol::key_operations::{KeyInShard, KeyStatus};
 use rsc_protocol::monitoring::{EntryId, FieldText};
@@ -26,29 +29,78 @@ struct ShardStatus {
     row: Option<ListedKey>,
     /// Why the key may wait in this shard although it is not listed.
     doubt: Option<String>,
+    /// The oldest late message that could be the key's.
+    late: Option<EntryId>,
     has_unread: bool,
     is_skipping_backlog: bool,
 }
 
-/// Combines what the shards of the read set have on `key`.
+/// The facts that each shard of a group's read set has on one key.
+#[derive(Debug)]
+pub struct KeyViews(pub BTreeMap<u32, (KeyView, Arc<RetainedKeys>)>);
+
+impl KeyViews {
+    pub(crate) async fn read(
+        storage: &Storage,
+        messages: &dyn MessageStore,
+        group: &Group,
+        key: &FieldText,
+    ) -> Result<Self, StoreError> {
+        let read_shard = |shard: u32| async move {
+            let view = messages.key_view(&group.key, shard, key.as_ref());
+            Ok((shard, try_join(view, retained::poll(storage, &group.key, shard)).await?))
+        };
+        let shards: Vec<u32> = group.read_set().iter().collect();
+        stream::iter(shards).map(read_shard).buffered(MAX_IN_FLIGHT).try_collect().await.map(KeyViews)
+    }
+
+    /// Returns the shards that can have messages of the key.
+    pub(crate) fn shards_of_key(&self, group: &Group, key: &FieldText) -> ShardSet {
+        let mut reports = self.0.values().filter_map(|(view, _)| view.report.as_ref()).peekable();
+        let are_keys_routed = reports.peek().is_some() && reports.all(|report| report.are_keys_routed);
+        // During a correction, Redis may have lost a resize.
+        let has_several_layouts = group.ordering.is_waiting()
+            || group.active_migration().is_some()
+            || group.metadata_correction.is_some();
+        if !are_keys_routed || has_several_layouts {
+            return self.0.keys().copied().collect();
+        }
+        let routed = shard_of(key.as_ref(), group.shard_count);
+        let may_have_key = |shard: u32, view: &KeyView| {
+            routed == Some(shard) || !view.rows.is_empty() || !view.backlog_requests.is_empty()
+        };
+        self.0
+            .iter()
+            .filter(|(shard, (view, _))| may_have_key(**shard, view))
+            .map(|(shard, _)| *shard)
+            .collect()
+    }
+
+    /// Combines the views into the key's status. Performs no I/O.
+    #[must_use]
+    pub fn status(&self, group: &Group, key: &FieldText) -> KeyStatus {
+        let owners = group.owners();
+        let hash = key_hash(key.as_ref());
+        let status_in = |shard: u32| {
+            let (view, retained) = self.0.get(&shard)?;
+            Some(
+                ShardStatus::new(group, shard, owners.get(&shard).copied(), view)
+                    .with_retained(retained, hash),
+            )
+        };
+        let shards: Vec<ShardStatus> = self.shards_of_key(group, key).iter().filter_map(status_in).collect();
+        combine(group, key, &shards)
+    }
+}
+
+/// Reads the status of `key`.
 pub(crate) async fn read(
     storage: &Storage,
     messages: &dyn MessageStore,
     group: &Group,
     key: &FieldText,
 ) -> Result<KeyStatus, StoreError> {
-    let owners = &group.owners();
-    let hash = key_hash(key.as_ref());
-    let read_shard = |shard: u32| async move {
-        let view = messages.key_view(&group.key, shard, key.as_ref());
-        let (view, retained) = try_join(view, retained::poll(storage, &group.key, shard)).await?;
-        let owner = owners.get(&shard).copied();
-        Ok::<_, StoreError>(ShardStatus::new(group, shard, owner, &view).with_retained(&retained, hash))
-    };
-    let shards: Vec<u32> = group.read_set().iter().collect();
-    let shards: Vec<ShardStatus> =
-        stream::iter(shards).map(read_shard).buffered(MAX_IN_FLIGHT).try_collect().await?;
-    Ok(combine(group, key, &shards))
+    Ok(KeyViews::read(storage, messages, group, key).await?.status(group, key))
 }
 
 /// Returns whether `owner` has to give up the shard, and so starts no more messages in it.
@@ -83,11 +135,14 @@ impl ShardStatus {
             Some(_) => row_of_owner(row, view),
             None => row_of_former_owner(row, view),
         });
+        let late_unlisted =
+            report.and_then(|report| report.unlisted_id).filter(|id| id.milliseconds <= view.late_until_ms);
         ShardStatus {
             shard,
             row: rows.min_by_key(|row| row.id),
             doubt: doubt.map(|doubt| format!("shard {shard} {doubt}")),
-            has_unread: report.is_some_and(|report| report.has_unread),
+            late: late_unlisted.or(view.late_unread),
+            has_unread: view.late_unread.is_some() || report.is_some_and(|report| report.has_unread),
             is_skipping_backlog: !view.backlog_requests.is_empty(),
         }
     }
@@ -159,6 +214,7 @@ fn combine(group: &Group, key: &FieldText, shards: &[ShardStatus]) -> KeyStatus 
         key: key.clone(),
         state: KeyState::Ok,
         reason: None,
+        behind_since: None,
         waiting: Some(rows.iter().map(|(_, row)| row.waiting).fold(0, u64::saturating_add)),
         is_lower_bound: doubt.is_some() || shards.iter().any(may_have_unread),
         oldest_published_at: rows.first().map(|(_, row)| timestamp(row.id.milliseconds)),
@@ -179,7 +235,24 @@ fn combine(group: &Group, key: &FieldText, shards: &[ShardStatus]) -> KeyStatus 
         None if doubt.is_some() => {
             KeyStatus { state: KeyState::Unknown, reason: doubt, waiting: None, ..status }
         }
-        None => status,
+        None => with_late_messages(status, shards),
+    }
+}
+
+/// Makes a key without rows `BEHIND` if one of its shards does not keep up.
+fn with_late_messages(status: KeyStatus, shards: &[ShardStatus]) -> KeyStatus {
+    let oldest = shards.iter().filter_map(|status| Some((status.late?, status.shard))).min();
+    let Some((id, shard)) = oldest else { return status };
+    let since = timestamp(id.milliseconds);
+    KeyStatus {
+        state: KeyState::Behind,
+        reason: Some(format!(
+            "shard {shard} is behind, so messages that were published since {since} may be waiting"
+        )),
+        behind_since: Some(since),
+        waiting: None,
+        is_lower_bound: true,
+        ..status
     }
 }
 

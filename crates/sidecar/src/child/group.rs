@@ -52,6 +52,7 @@ fn describe_status(status: &KeyStatus) -> Value {
     json!({
         "state": status.state,
         "reason": status.reason,
+        "behindSince": status.behind_since.map(format),
         "waiting": status.waiting,
         "isLowerBound": status.is_lower_bound,
         "oldestPublishedAt": status.oldest_published_at.map(format),

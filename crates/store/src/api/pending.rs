@@ -30,7 +30,7 @@ pub trait PendingMessages: Send + Sync + 'static {
     /// The author may be a former owner, and the messages may no longer be pending.
     async fn blocked(&self, group: &GroupKey, shard: u32) -> Result<Option<ShardReport>, StoreError>;
 
-    /// Reads the shard's report, its requests and one key's page of its key list. Copies no payload.
+    /// Reads the shard's report, its requests and one key's page of its key list. Returns no payload.
     async fn key_view(&self, group: &GroupKey, shard: u32, key: &[u8]) -> Result<KeyView, StoreError>;
 
     /// Appends `requests` to the shard's list while it stays within `max_bytes`, also at `maxmemory`.
@@ -89,4 +89,8 @@ pub struct KeyView {
     pub newest_pending: Option<EntryId>,
     /// The requests to skip the key's backlog that have not ended.
     pub backlog_requests: Vec<BacklogRequest>,
+    /// A waiting message is [late](rsc_protocol::key_operations::LATE_AFTER_MS) if its ID has at most this time.
+    pub late_until_ms: u64,
+    /// The first message that the group has not read, if it is late.
+    pub late_unread: Option<EntryId>,
 }

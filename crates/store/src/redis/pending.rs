@@ -4,12 +4,13 @@ use async_trait::async_trait;
 use rsc_protocol::GroupKey;
 use rsc_protocol::hash::key_hash;
 use rsc_protocol::key_list::{KeyPage, page_field, page_of};
+use rsc_protocol::key_operations::LATE_AFTER_MS;
 use rsc_protocol::key_requests::{KeyRequest, MAX_REQUESTS_BYTES, parse_requests};
 use rsc_protocol::keys::{fence_key, mailbox_key, shard_key};
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::pending::{MAX_REPORT_BYTES, ShardReport};
 use rsc_protocol::retained::{ExpiredRecord, RetainedKeys};
-use rsc_redis::{KeyHint, WrongTypeError};
+use rsc_redis::{ConnectionRole, KeyHint, WrongTypeError};
 
 use super::RedisStore;
 use super::fences::damaged_fence;
@@ -73,9 +74,17 @@ impl PendingMessages for RedisStore {
         let stream = shard_key(group.stream_prefix(), shard);
         let mailbox = mailbox_key(group.stream_prefix(), shard, group.consumer_group());
         let page = page_field(page_of(Some(key_hash(key))));
-        let arguments = [group.consumer_group().to_owned(), MAX_REPORT_BYTES.to_string(), page];
-        let reply = self.run_bulk(&SCRIPTS.key_view, &[&stream, &mailbox], &arguments).await?;
-        let [report, page, pending, newest_pending, requests] = row(reply)?;
+        let arguments = [
+            group.consumer_group().to_owned(),
+            MAX_REPORT_BYTES.to_string(),
+            page,
+            LATE_AFTER_MS.to_string(),
+        ];
+        let arguments = arguments.each_ref().map(String::as_bytes);
+        let reply = self
+            .run_with_cache(ConnectionRole::Bulk, &SCRIPTS.key_view, &[&stream, &mailbox], &arguments)
+            .await?;
+        let [report, page, pending, newest_pending, requests, late_until, late_unread] = row(reply)?;
         let KeyPage { keys: mut rows, is_cut_short } = KeyPage::decode(&bytes(page)?);
         rows.retain(|row| row.is_key(key));
         let requests = parse_requests(&String::from_utf8_lossy(&bytes(requests)?));
@@ -91,6 +100,8 @@ impl PendingMessages for RedisStore {
             pending: list(pending)?.into_iter().filter_map(|id| parse_id(id).ok()).collect(),
             newest_pending: optional(newest_pending, parse_id)?,
             backlog_requests: backlog_requests.collect(),
+            late_until_ms: number(late_until)?,
+            late_unread: optional(late_unread, parse_id)?,
         })
     }
 

@@ -71,7 +71,7 @@ scripts! {
     scan: lua!("groups", "drain", "envelope", "scan"),
     pending: lua!("groups", "drain", "pending"),
     blocked: [KEY_LIST_LUA, lua!("blocked")].concat().leak(),
-    key_view: [KEY_LIST_LUA, lua!("groups", "drain", "envelope", "requests", "key_view")].concat().leak(),
+    key_view: [KEY_LIST_LUA, lua!("groups", "drain", "large", "envelope", "requests", "key_view")].concat().leak(),
     add_requests: lua!("groups", "drain", "envelope", "requests", "add_requests"),
     retained_keys: lua!("retained_keys"),
     poll_retained: POLL_RETAINED_LUA,

@@ -111,7 +111,7 @@ fn is_failing(row: &PendingKey) -> bool {
     let has_failed = match row.state {
         KeyState::Failing => true,
         KeyState::Running | KeyState::Overdue | KeyState::Unknown => row.last_error.is_some(),
-        KeyState::Delayed | KeyState::Held | KeyState::Busy | KeyState::Ok => false,
+        KeyState::Delayed | KeyState::Held | KeyState::Busy | KeyState::Behind | KeyState::Ok => false,
     };
     has_failed && !row.is_skipped && row.retained_by.is_none()
 }
@@ -164,9 +164,12 @@ fn state_field(row: &PendingKey) -> Field {
     let tone = match row.state {
         KeyState::Ok => Tone::Good,
         KeyState::Failing | KeyState::Unknown => Tone::Bad,
-        KeyState::Running | KeyState::Overdue | KeyState::Delayed | KeyState::Held | KeyState::Busy => {
-            Tone::Waiting
-        }
+        KeyState::Running
+        | KeyState::Overdue
+        | KeyState::Delayed
+        | KeyState::Held
+        | KeyState::Busy
+        | KeyState::Behind => Tone::Waiting,
     };
     toned(wire_name(row.state), tone)
 }
@@ -191,7 +194,10 @@ fn status_lines(status: &KeyStatus) -> Vec<String> {
         vec![format!("key {:?} is {}", selection::key_text(&status.key), wire_name(status.state))];
     lines.extend(status.reason.as_ref().map(|reason| format!("- {reason}")));
     if status.state == KeyState::Ok {
-        lines.push("- it waits for nothing but its turn".to_owned());
+        lines.push(
+            "- nothing is stuck, which is also true of a key that has no messages or only dead letters"
+                .to_owned(),
+        );
     }
     if let Some((waiting, published_at)) = status.waiting.zip(status.oldest_published_at) {
         let count = format!("{}{}", at_least(status.is_lower_bound), pluralize(waiting, "waiting message"));

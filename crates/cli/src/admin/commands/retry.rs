@@ -18,12 +18,14 @@ use crate::admin::output::screen::Screen;
 ///
 /// Each selected message gets its next attempt within seconds, and the later messages of its key follow in
 /// order. If it fails again, its delays continue where they were. Other groups are not affected.
+///
+/// A message whose handler is running gets its next attempt as soon as that one fails.
 #[derive(Args, Clone, Debug)]
 #[command(group = ArgGroup::new("messages").args(["all", "key", "key_base64", "error"]).required(true).multiple(true))]
 pub struct RetryArguments {
     #[command(flatten)]
     group: GroupArguments,
-    /// Select every message that waits for another attempt
+    /// Select every message that waits for another attempt, or is in a long one
     #[arg(long, conflicts_with = "selection")]
     all: bool,
     #[command(flatten)]

@@ -94,11 +94,8 @@ fn describe_backlog(response: &SkipResponse, backlog: &SkippedBacklog, is_discar
     };
     let mut lines = vec![format!("the key's backlog {verb} {result}")];
     lines.push(match backlog.waiting {
-        Some(0) => {
-            "- the key was not blocked, so this covers only messages that wait for their turn".to_owned()
-        }
         Some(waiting) => format!("- {}{}", at_least(backlog.is_lower_bound), pluralize(waiting, "message")),
-        None => "- the number of its messages is unknown".to_owned(),
+        None => "- the number of its messages is unknown, and can be large".to_owned(),
     });
     if !backlog.shards_without_owner.is_empty() {
         let shards: ShardSet = backlog.shards_without_owner.iter().copied().collect();

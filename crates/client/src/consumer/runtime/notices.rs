@@ -7,7 +7,7 @@ use rsc_protocol::keys::{dead_letter_key, shard_key};
 use rsc_redis::{KeyHint, RedisClientError, WrongTypeError};
 
 use crate::consumer::context::Context;
-use crate::consumer::failure_log::{self, Event, Line, printable_key};
+use crate::consumer::failure_log::{self, Event, Line, key_text, printable_key};
 
 pub(super) fn report(context: &Context, shard: u32, notice: Notice) {
     let metrics = &context.metrics;
@@ -54,6 +54,10 @@ fn log_notice(context: &Context, shard: &str, notice: Notice) {
         Notice::SkippingBacklog(entry) => {
             let key = printable_key(&entry);
             log!(warn, group, shard, key, first_id = %entry.id, "skipping a key's backlog on request");
+        }
+        Notice::SkippedBacklog { key, dead_lettered, discarded } => {
+            let key = key_text(&key);
+            log!(warn, group, shard, key, dead_lettered, discarded, "skipped a key's backlog on request");
         }
         Notice::Unacknowledged { messages, reason } => {
             metrics.unacknowledged(messages);

@@ -115,6 +115,8 @@ pub(super) struct KeyIndex {
     by_length: Sorted<(Reverse<u64>, KeyState, EntryId)>,
     blocked: Sorted<EntryId>,
     queued: Sorted<EntryId>,
+    /// The keys that are not listed because they only wait for their turn.
+    unlisted: Sorted<EntryId>,
     /// By whether the failing time runs, and then the longest first.
     failing: Sorted<(bool, Reverse<i64>)>,
     blocked_keys: u64,
@@ -144,6 +146,8 @@ impl KeyIndex {
         });
         self.blocked.update(&change, |row| matches!(row.counts_as, Counted::Blocked(_)).then_some(row.id));
         self.queued.update(&change, |row| (row.counts_as == Counted::Queued).then_some(row.id));
+        self.unlisted
+            .update(&change, |row| (!row.is_listed && row.state == KeyState::Busy).then_some(row.id));
         self.failing.update(&change, |row| {
             row.failing_time.map(|time| (time.is_running(), Reverse(time.nanos_at_zero())))
         });
@@ -218,6 +222,11 @@ impl KeyIndex {
 
     pub(super) fn oldest_queued(&self) -> Option<EntryId> {
         self.queued.first_value()
+    }
+
+    /// Returns the first message of each key that is not listed, the oldest first.
+    pub(super) fn unlisted(&self) -> impl Iterator<Item = (EntryId, RowId)> {
+        self.unlisted.starting_at(EntryId::MIN)
     }
 
     pub(super) fn failing_keys(&self, now: Duration) -> Option<FailingKeys> {

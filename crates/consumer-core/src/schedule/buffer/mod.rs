@@ -12,6 +12,7 @@
 
 #[cfg(test)]
 pub(super) mod audit;
+mod backlogs;
 mod fetch;
 mod index;
 mod report;
@@ -119,6 +120,8 @@ pub(crate) struct Buffer {
     skipping: BTreeSet<(EntryId, QueueId)>,
     /// The queue of each buffered message that is skipped singly. The message may have left it since.
     skipped_in: BTreeMap<EntryId, QueueId>,
+    /// The keys that may have messages of a skipped backlog here, each with the lowest ID that those can have.
+    backlog_starts: BTreeMap<Vec<u8>, EntryId>,
     /// The changes to the other lanes that the scheduler has yet to apply.
     pub(super) lane_changes: Vec<LaneChange>,
     /// Whether ready queues stay out of their lanes, so that nothing is handed out.
@@ -161,6 +164,7 @@ impl Buffer {
             fresh: BTreeSet::new(),
             skipping: BTreeSet::new(),
             skipped_in: BTreeMap::new(),
+            backlog_starts: BTreeMap::new(),
             lane_changes: Vec::new(),
             is_paused: false,
             timers: BTreeSet::new(),
@@ -184,7 +188,7 @@ impl Buffer {
 
     /// Appends a message that is ordered by `key`, or by its position in the shard if there is none.
     ///
-    /// Parks the message if it lacks its payload, or would take the buffer beyond its share.
+    /// Parks the message if it [has to be](Slot::must_park), or would take the buffer beyond its share.
     pub(super) fn push(&mut self, key: Option<&[u8]>, slot: Slot) {
         let queue_id = key.map(|key| self.hasher.hash_one(key));
         if !self.inherited_backlogs.is_empty()
@@ -196,13 +200,14 @@ impl Buffer {
         if self.gate.skip_requests.contains_key(&id) {
             self.skipped_in.insert(id, queue_id);
         }
+        self.note_if_in_backlog(&slot.entry);
         let is_first = self.ledger.pools[Pool::ReadAhead].bytes == 0;
         let fits = is_first || self.ledger.charged_bytes() + slot.entry.size <= self.ledger.share;
         let are_arrivals_parked = matches!(self.arrivals.front(), Some((_, Arrival::Parked(_))));
         // A redelivered message passes the newer ones, which may be waiting for it.
         let index = self.arrivals.partition_point(|(_, other)| other.id() < id);
         self.ledger.add(&slot);
-        let arrival = if slot.entry.has_payload && fits && (index == 0 || !are_arrivals_parked) {
+        let arrival = if !slot.must_park && fits && (index == 0 || !are_arrivals_parked) {
             Arrival::Loaded(slot)
         } else {
             self.park_arrivals();

@@ -234,6 +234,17 @@ impl Buffer {
         }
     }
 
+    /// Returns the oldest message that waits for its turn, and whose key may be missing from the key list.
+    pub(crate) fn oldest_unlisted(&self) -> Option<EntryId> {
+        let is_in_call =
+            |row_id| queue_of_row(&row_id).is_some_and(|queue_id| self.in_call.contains(&queue_id));
+        let with_own_queue = self.index.unlisted().find(|(_, row_id)| !is_in_call(*row_id)).map(|(id, _)| id);
+        // The keys of a shard that runs in order share one row.
+        let in_shard_order = self.queues.get(&None).and_then(|queue| queue.ids().nth(1));
+        let arriving = self.arrivals.front().map(|(_, arrival)| arrival.id());
+        [with_own_queue, in_shard_order, arriving].into_iter().flatten().min()
+    }
+
     /// Returns whether any key of the shard may be waiting for a message of another key.
     pub(crate) fn blocks_all_keys(&self, now: Duration) -> bool {
         let is_blocked = |queue| reported_state(queue, now) != pending::KeyState::Busy;

@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use foldhash::HashSet;
 use rsc_protocol::hash::key_hash;
-use rsc_protocol::key_requests::{BacklogRequest, Disposal};
+use rsc_protocol::key_requests::BacklogRequest;
 use rsc_protocol::monitoring::EntryId;
 
 use super::{Arrival, Buffer, QueueId};
+use crate::model::entry::Entry;
 use crate::model::retry::Attempts;
 use crate::model::settings::Order;
-use crate::model::watermarks::Admission;
 use crate::schedule::key_queue::KeyQueue;
 use crate::schedule::slot::{Failure, Parked, Slot};
 
@@ -52,6 +52,11 @@ impl Buffer {
         requests: impl Iterator<Item = &'a BacklogRequest> + Clone,
         now: Duration,
     ) {
+        for added in
+            requests.clone().filter(|request| !self.gate.backlog_requests_of(&request.key).contains(request))
+        {
+            self.backlog_starts.insert(added.key.clone(), EntryId::MIN);
+        }
         self.gate.set_backlog_requests(requests.clone());
         // These may have lost their requests.
         self.reconsider(self.skipping.iter().map(|(_, queue_id)| *queue_id).collect(), now);
@@ -150,9 +155,9 @@ impl Buffer {
         ids.filter(|id| self.queue_of_skipped(*id).is_none() && !self.gate.overdue.contains(*id))
     }
 
-    /// Returns the last error of a message that is skipped singly.
-    pub(crate) fn failure_of_skipped(&self, id: EntryId) -> Option<Arc<Failure>> {
-        match self.find(*self.skipped_in.get(&id)?, id)? {
+    /// Returns the last error of a message that is in the buffer.
+    pub(crate) fn failure_of(&self, entry: &Entry) -> Option<Arc<Failure>> {
+        match self.find(self.queue_for(entry.key()), entry.position)? {
             Buffered::Loaded(slot) => slot.failure.clone(),
             Buffered::Parked(parked) => Some(parked.failed()?.failure),
             Buffered::HandedOut => None,
@@ -176,44 +181,8 @@ impl Buffer {
         })
     }
 
-    /// Returns the oldest messages of a backlog that is skipped in a way that `is_wanted` accepts.
-    ///
-    /// They are the first of one queue, and one request covers them. There is at least one, and only a single
-    /// one can exceed `max_bytes`.
-    pub(crate) fn next_of_backlog(
-        &self,
-        is_wanted: impl Fn(&Disposal) -> bool,
-        max_bytes: usize,
-    ) -> Option<(Vec<Slot>, Disposal)> {
-        self.skipping.iter().find_map(|(_, queue_id)| {
-            let slots = &self.queues.get(queue_id)?.slots;
-            let first = slots.front()?;
-            let request =
-                self.gate.backlog_request(&first.entry).filter(|request| is_wanted(&request.disposal))?;
-            let mut bytes = first.entry.size;
-            let further = slots.iter().skip(1).take_while(|slot| {
-                bytes = bytes.saturating_add(slot.entry.size);
-                bytes <= max_bytes
-                    && self.gate.backlog_request(&slot.entry) == Some(request)
-                    && slot.admission(&self.gate) == Admission::Start
-            });
-            let batch = std::iter::once(first).chain(further).cloned().collect();
-            Some((batch, request.disposal.clone()))
-        })
-    }
-
-    /// Returns whether the buffer has a message that `request` may cover, or waits for one from a former owner.
-    pub(crate) fn has_backlog(&self, request: &BacklogRequest) -> bool {
-        let queue_id = self.queue_for(Some(&request.key));
-        let first_queued = self.queues.get(&queue_id).and_then(KeyQueue::first_id);
-        let mut arrivals = self.arrivals.iter().take_while(|(_, arrival)| arrival.id() <= request.last_id);
-        first_queued.is_some_and(|id| id <= request.last_id)
-            || arrivals.any(|(other, _)| *other == queue_id)
-            || self.gate.is_retained(key_hash(&request.key))
-    }
-
     /// Returns the queue that the messages with this key enter.
-    pub(in crate::schedule) fn queue_for(&self, key: Option<&[u8]>) -> QueueId {
+    pub(crate) fn queue_for(&self, key: Option<&[u8]>) -> QueueId {
         key.filter(|_| self.gate.order == Order::Key).map(|key| self.hasher.hash_one(key))
     }
 }

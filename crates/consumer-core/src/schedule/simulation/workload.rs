@@ -243,5 +243,5 @@ fn random_attempts(rng: &mut StdRng, setup: &Setup) -> Attempts {
     let count = u64::from(crashes) + rng.random_range(0..3_u64);
     let retry_at = if count == 0 { Duration::ZERO } else { millis(rng.random_range(0..2_000)) };
     let others_succeed_since = NonZeroU16::new(crashes.min(1));
-    Attempts { count, interrupted: crashes, crashes, others_succeed_since, stops: 0, retry_at }
+    Attempts { count, interrupted: crashes, crashes, others_succeed_since, retry_at, ..Attempts::default() }
 }

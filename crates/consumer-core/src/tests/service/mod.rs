@@ -4,9 +4,11 @@
 //! | --- | --- |
 //! | `shard` | Stands in for one shard in a Redis that loses nothing |
 //! | `retries`, `crashes` | Test when a message is retried, and when it is dead-lettered |
+//! | `requests` | Tests the requests of operators beside deploys and handlers that hang |
 //! | `simulation` | Tests with thousands of keys |
 
 mod crashes;
+mod requests;
 mod retries;
 mod shard;
 mod simulation;

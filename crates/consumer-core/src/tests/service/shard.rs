@@ -7,6 +7,7 @@ use std::time::Duration;
 use rsc_protocol::envelope;
 use rsc_protocol::hash::key_hash;
 use rsc_protocol::key_list::{KeyPage, ListedKey, page_of};
+use rsc_protocol::key_requests::KeyRequest;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::retained::RetainedKeys;
 
@@ -20,7 +21,8 @@ pub(super) struct Shard {
     last_delivered: EntryId,
     pub(super) pending: BTreeMap<EntryId, Pending>,
     owner: String,
-    key_list: KeyPages,
+    pub(super) key_list: KeyPages,
+    pub(super) requests: Vec<KeyRequest>,
     /// The numbers of these messages.
     pub(super) acknowledged: BTreeSet<usize>,
     pub(super) dead_letters: Vec<usize>,
@@ -30,7 +32,7 @@ pub(super) struct Shard {
 
 pub(super) struct Pending {
     pub(super) consumer: String,
-    count: u64,
+    pub(super) count: u64,
     /// Its idle time, less the time at which it had that, in milliseconds.
     idle_at_zero: i64,
 }
@@ -97,7 +99,10 @@ impl Shard {
                 Reply::Keys(ids.iter().map(|id| Some(without_payload(id))).collect())
             }
             Request::FindDeleted(_) => Reply::Ids(Vec::new()),
-            Request::ReadRequests { .. } => Reply::Requests(Vec::new()),
+            Request::ReadRequests { ended } => {
+                self.requests.retain(|request| !ended.contains(request));
+                Reply::Requests(self.requests.clone())
+            }
             Request::ReadKeyList => Reply::KeyList(self.key_list.clone()),
             Request::AddDeadLetters { letters, .. } => {
                 self.dead_letters.extend(letters.iter().map(|letter| number_of(letter.entry.position)));

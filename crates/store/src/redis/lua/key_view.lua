@@ -1,8 +1,10 @@
--- Reads what a shard has on one key (protocol: "Key status"). It writes nothing and copies no payload.
--- Follows key_list.lua and requests.lua.
--- ARGV: 2 the size limit of a report, 3 the field of the key's page
+-- Reads what a shard has on one key (protocol: "Key status"). It writes nothing.
+-- Follows key_list.lua, large.lua and requests.lua.
+-- ARGV: 2 the size limit of a report, 3 the field of the key's page, 4 the age in milliseconds from which a
+-- waiting message is late
 -- Returns { report, page, the pending IDs on that page, the newest pending ID or nil, the open requests
--- to skip a backlog }. A report that is missing or too large is ''.
+-- to skip a backlog, the time until which waiting messages are late, the first late unread ID or nil }.
+-- A report that is missing or too large is ''.
 local report = mailbox_field('report')
 if #report > tonumber(ARGV[2]) then
   report = ''
@@ -27,4 +29,10 @@ for request in string.gmatch(stored_requests(), '[^ ]+') do
     backlog_requests[#backlog_requests + 1] = request
   end
 end
-return { report, page, pending, newest_pending, table.concat(backlog_requests, ' ') }
+
+-- This copies a payload only in a shard that is behind.
+local late_until = time_ms() - tonumber(ARGV[4])
+local unread = cursor and read_range(shard, after(cursor), string.format('%.0f', late_until), 1)[1]
+
+local requests = table.concat(backlog_requests, ' ')
+return with_cache({ report, page, pending, newest_pending, requests, late_until, unread and unread[1] or false })
