@@ -14,6 +14,7 @@ mod faults;
 mod fences;
 mod handling;
 mod key_requests;
+mod key_status;
 mod ledger;
 mod losses;
 mod network;

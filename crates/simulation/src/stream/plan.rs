@@ -92,6 +92,7 @@ const CONSUMER_MUTANTS: &[ConsumerMutant] = &[
     ConsumerMutant::OverdueKeyFreed,
     ConsumerMutant::SkipsLaterMessages,
     ConsumerMutant::SkipsRunningMessage,
+    ConsumerMutant::UnlistedKeysNotReported,
 ];
 
 /// A deliberately disabled safety rule that the stream world must detect.

@@ -1,6 +1,4 @@
 //! A model of what Redis does for each request of the consumer's core. Every request is atomic.
-//!
-//! The simulated operators read no reports, so the model stores none.
 
 use std::rc::Rc;
 
@@ -9,8 +7,10 @@ use rsc_consumer_core::{
     RequestError, RequestErrorKind, StoredAttempts, WaitEnd,
 };
 use rsc_protocol::envelope;
+use rsc_protocol::key_list::KeyPage;
 use rsc_protocol::key_requests::KeyRequest;
 use rsc_protocol::monitoring::EntryId;
+use rsc_protocol::pending::ShardReport;
 use rsc_protocol::retained::{ExpiredRecord, Record, RetainedKeys};
 
 use super::fences::entry_id;
@@ -75,7 +75,9 @@ impl Streams {
             ),
             Request::ReadRequests { ended } => self.read_requests(client, ended)?,
             Request::ReadDeadLetterMemory => Reply::UsedMemory(0),
-            Request::ReadKeyList => Reply::KeyList(KeyPages::new()),
+            Request::ReadKeyList => Reply::KeyList(
+                self.group(shard, group).map(|cursor| KeyPages::clone(&cursor.key_list)).unwrap_or_default(),
+            ),
             Request::AddDeadLetters { letters, .. } => {
                 self.dead_letters
                     .extend(letters.iter().map(|letter| (group, letter.entry.position.milliseconds)));
@@ -195,7 +197,7 @@ impl Streams {
         let reply = match step {
             OwnerStep::TakeOver => Reply::Records(self.poll_records(client.shard, client.group, &[])),
             OwnerStep::Acknowledge(ids) => self.acknowledge(client, ids),
-            OwnerStep::StoreReport { .. } => Reply::Done,
+            OwnerStep::StoreReport { report, pages } => self.store_report(client, report, pages),
             OwnerStep::StoreRecord { record_id, record } => {
                 let records = &mut self.records_mut(client)?.0;
                 let ended = records.remove(record_id).map(|stored| stored.ended).unwrap_or_default();
@@ -212,6 +214,21 @@ impl Streams {
         let owner = Owner { name: check.name.clone(), count: check.new_count.max(own_count.unwrap_or(0)) };
         self.keys.entry(client.shard).and_modify(|stream| drop(stream.owners.insert(client.group, owner)));
         Ok(reply)
+    }
+
+    /// Runs `store_report.lua`.
+    fn store_report(&mut self, client: &Client, report: &str, pages: &[(u8, String)]) -> Reply {
+        let Some(cursor) = self.group_mut(client.shard, client.group) else { return Reply::Done };
+        cursor.report = ShardReport::decode(report.as_bytes()).map(Rc::new);
+        for (number, json) in pages {
+            let key_list = Rc::make_mut(&mut cursor.key_list);
+            if json.is_empty() {
+                key_list.remove(number);
+            } else {
+                key_list.insert(*number, KeyPage::decode(json.as_bytes()));
+            }
+        }
+        Reply::Done
     }
 
     fn records_mut(&mut self, client: &Client) -> Result<&mut RetainedKeys, RequestError> {

@@ -3,10 +3,12 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
+use rsc_consumer_core::KeyPages;
 use rsc_group_core::ShardFence;
 use rsc_group_core::resize::DrainCheck;
 use rsc_protocol::hash::key_hash;
 use rsc_protocol::key_requests::KeyRequest;
+use rsc_protocol::pending::ShardReport;
 use rsc_protocol::retained::RetainedKeys;
 
 use super::requests::Owner;
@@ -43,6 +45,9 @@ pub(crate) struct ConsumerGroup {
     read: u64,
     /// By message ID.
     pub(crate) pending: BTreeMap<u64, Pending>,
+    /// The mailbox's report and key list, which the checkpoints share.
+    pub(crate) report: Option<Rc<ShardReport>>,
+    pub(crate) key_list: Rc<KeyPages>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -183,7 +188,12 @@ impl Streams {
         let Some(stream) = self.keys.get_mut(&shard) else { return false };
         let Some(cursor) = stream.groups.get_mut(&group) else { return false };
         let unread = stream.messages.iter().filter(|id| **id > to).count() as u64;
-        *cursor = ConsumerGroup { delivered: to, read: stream.added - unread, pending: BTreeMap::new() };
+        *cursor = ConsumerGroup {
+            delivered: to,
+            read: stream.added - unread,
+            pending: BTreeMap::new(),
+            ..std::mem::take(cursor)
+        };
         stream.requests.remove(&group);
         stream.checkpoints.clear();
         true

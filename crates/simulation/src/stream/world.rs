@@ -15,6 +15,7 @@ use rsc_protocol::{GroupKey, HeartbeatRequest, MetadataVersion};
 use super::consumer::{Arrival, Consumer, ConsumerEvent, Process};
 use super::coordinators::Coordinator;
 use super::handling::Handling;
+use super::key_status::StatusCheck;
 use super::ledger::Ledger;
 use super::order::OrderCheck;
 use super::plan::{Parameters, StreamModelMutant, StreamPlan};
@@ -212,6 +213,7 @@ pub(crate) struct StreamWorld {
     pub(crate) processes: Vec<Process>,
     pub(crate) consumers: Vec<Consumer>,
     pub(crate) handling: Handling,
+    pub(crate) statuses: StatusCheck,
     pub(crate) producers: Vec<ProducerProcess>,
     /// When migrations were first activated.
     pub(crate) activated_at: BTreeMap<String, i64>,
@@ -259,6 +261,7 @@ impl StreamWorld {
             processes: Vec::new(),
             consumers: Vec::new(),
             handling: Handling::default(),
+            statuses: StatusCheck::default(),
             producers: Vec::new(),
             activated_at: BTreeMap::new(),
             lost_deletions: Vec::new(),
@@ -399,6 +402,7 @@ impl StreamWorld {
                 self.report_violation(format!("time-passes: a loop keeps scheduling {event:?}"));
             }
             self.now = at;
+            self.check_key_statuses();
             match self.resume_time(&event) {
                 Some(later) => self.schedule(later, event),
                 None => self.dispatch(event),

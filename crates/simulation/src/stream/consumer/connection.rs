@@ -74,13 +74,15 @@ impl StreamWorld {
         let outage = self.process_of(consumer).offline_until - self.now;
         if outage > 0 && self.rng.chance(0.7) {
             let delay = self.rng.between(0, timeout);
+            self.observe_request_time(consumer, delay);
             return self.fail_request(consumer, id, delay, RequestErrorKind::NotSent);
         }
         // The kernel retransmits what was sent during an outage.
         let request_delay = self.packet_delay(timeout).map(|delay| delay + outage.max(0));
         let reply_delay = self.reply_delay_for(&arrival, timeout);
-        let is_in_time = request_delay.zip(reply_delay).is_some_and(|(there, back)| there + back < timeout);
-        if is_in_time {
+        let round_trip = request_delay.zip(reply_delay).map_or(timeout, |(there, back)| there + back);
+        self.observe_request_time(consumer, round_trip);
+        if round_trip < timeout {
             arrival.reply_delay = reply_delay;
         } else {
             self.fail_request(consumer, id, timeout, RequestErrorKind::Unanswered);

@@ -79,6 +79,7 @@ const CONSUMER_CASES: &[Case] = &[
     ("OverdueKeyFreed", "overdue-key-waits", NoFaults, 1_002),
     ("SkipsLaterMessages", "handled-before-acknowledged", NoFaults, 1_000),
     ("SkipsRunningMessage", "skip-waits", NoFaults, 1_019),
+    ("UnlistedKeysNotReported", "waiting-key-is-not-ok", NoFaults, 1_000),
 ];
 
 /// Asserts that each mutant violates its invariant in one of the runs that are `is_suitable`.
