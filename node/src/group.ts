@@ -56,7 +56,7 @@ export interface SkipOptions {
 export interface Skipped {
   /**
    * The number of messages, without one whose running call has succeeded instead. For a backlog, it
-   * is the key's {@link KeyStatus.waiting}, or `null` if nobody has counted them. They can then be many.
+   * is the key's {@link KeyStatus.waiting}, or `null` if they are not counted. They can then be many.
    */
   count: number | null;
   /** Whether the skip may cover more messages than `count`. */

@@ -62,7 +62,7 @@ class Skipped:
     count: int | None
     """The number of messages, without one whose running call has succeeded instead.
 
-    For a backlog, it is the key's `KeyStatus.waiting`, or `None` if nobody has counted them. They
+    For a backlog, it is the key's `KeyStatus.waiting`, or `None` if they are not counted. They
     can then be many.
     """
     is_lower_bound: bool

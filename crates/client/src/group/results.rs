@@ -71,7 +71,7 @@ pub struct Retried {
 #[non_exhaustive]
 pub struct Skipped {
     /// The number of messages, without one whose running call has succeeded instead. For a backlog, it is the
-    /// key's [`waiting`](KeyStatus::waiting), or `None` if nobody has counted them. They can then be many.
+    /// key's [`waiting`](KeyStatus::waiting), or `None` if they are not counted. They can then be many.
     pub count: Option<u64>,
     /// Whether the skip may cover more messages than `count`.
     pub is_lower_bound: bool,

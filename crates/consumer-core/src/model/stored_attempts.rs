@@ -46,7 +46,7 @@ struct Suffix {
     others_succeed_since: Option<NonZeroU16>,
     stops: u16,
     /// The least time for which the message had been failing when the entry's idle time was zero, or 0 if that is
-    /// unknown. The number of failures proves no time, because delays can be ended or configured anew.
+    /// unknown. The number of failures proves no time, because delays can be ended or reconfigured.
     failing_seconds: u64,
 }
 

@@ -119,7 +119,7 @@ impl BacklogSkip {
         };
         let to_reference = |(&shard_index, &id)| MessageRef { id, shard_index };
         let confirmed = SkipLimit { only: None, last_ids: Some(last_ids.iter().map(to_reference).collect()) };
-        // Nobody has counted the messages of a key that is not listed.
+        // No owner has counted the messages of a key that is not listed.
         let waiting = status.waiting.filter(|_| !status.shards.is_empty());
         let backlog = SkippedBacklog {
             waiting,

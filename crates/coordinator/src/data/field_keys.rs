@@ -101,7 +101,7 @@ fn resized_at(layout: ShardLayout) -> EntryId {
     EntryId { milliseconds: layout.epoch, sequence: 0 }
 }
 
-/// Returns the name of the field that has the key in most dead letters. Only the consumers are told that name.
+/// Returns the name of the field that has the key in most dead letters. Only the consumers know that name.
 fn key_field(dead_letters: &[StreamMessage]) -> Option<&[u8]> {
     let mut matches: BTreeMap<&[u8], usize> = BTreeMap::new();
     for (header, original) in dead_letters.iter().map(split) {
