@@ -31,7 +31,7 @@ fn no_violation_with_crashes() {
 /// Redis loses a resize in every group, and no producer has left its layout in a shard fence.
 #[test]
 fn allows_unread_messages_after_a_lost_activation() {
-    let outcome = run_stream(StreamPlan { seed: 162, faults: FaultMix::Rollback, mutant: None }, false);
+    let outcome = run_stream(StreamPlan { seed: 32, faults: FaultMix::Rollback, mutant: None }, false);
     assert_eq!(outcome.violation, None);
     assert!(outcome.counts.stranded > 0, "choose a seed that still strands messages");
 }
