@@ -20,6 +20,7 @@ impl SampledGroup {
             revoked: ShardSet::new(),
             removed: ShardSet::new(),
             resizing_since: None,
+            retired: Vec::new(),
             ordering: KeyOrder::starting_at(rsc_protocol::ordering::ShardLayout::initial(shard_count)),
         }
     }
