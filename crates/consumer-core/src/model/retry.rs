@@ -241,11 +241,19 @@ impl RetryPolicy {
         }
         // The cause may be an outage, which `retry_for` is there to outlast.
         if let Some(retry_for) = self.retry_for {
-            let waited = self.crash_waits().total((attempts.crashes - CRASHES_UNTIL_WAIT).into());
+            let waited = self.proven_crash_waits(attempts.crashes);
             return attempts.failing_at_retry.saturating_add(waited) >= retry_for;
         }
         let own_attempts = attempts.failures().saturating_add(attempts.crashes.into());
         self.max_deliveries.is_some_and(|max| own_attempts >= max)
+    }
+
+    /// Returns the time that a prime suspect is known to have waited before the last of its `crashes`.
+    ///
+    /// Its first waits do not count, because [`Attempts::make_due`] can end them without taking back a crash.
+    fn proven_crash_waits(&self, crashes: u16) -> Duration {
+        let waits_before = |crash: u16| self.crash_waits().total((crash - CRASHES_UNTIL_WAIT).into());
+        waits_before(crashes).saturating_sub(waits_before(CRASHES_UNTIL_PRIME_SUSPECT + 1))
     }
 }
 
@@ -355,13 +363,19 @@ mod tests {
 
     #[test]
     fn waits_that_an_operator_ends_do_not_use_up_retry_for() {
-        let policy = RetryPolicy { retry_for: Some(HOUR), ..DEFAULTS };
-        let mut attempts = Attempts::default();
-        for _ in 0..100 {
-            attempts.record(AttemptEnd::Crashed);
-            assert!(!policy.gives_up_after_crash(&attempts));
-            attempts.retry_at = policy.delay_after(&attempts);
-            attempts.make_due(Duration::ZERO);
+        for retry_for in (1..100).map(|step| Duration::from_secs(step * 10)) {
+            let policy = RetryPolicy { retry_for: Some(retry_for), ..DEFAULTS };
+            let mut attempts = Attempts::default();
+            let mut now = Duration::ZERO;
+            while !policy.gives_up_after_crash(&attempts) {
+                attempts.retry_at = now + policy.delay_after(&attempts);
+                if attempts.count < 100 {
+                    attempts.make_due(now);
+                }
+                now = attempts.retry_at;
+                attempts.record(AttemptEnd::Crashed);
+            }
+            assert!(now >= retry_for, "{now:?} of {retry_for:?}");
         }
     }
 
