@@ -88,7 +88,7 @@ impl Reporter {
 
     /// Returns whether the shard has nothing to report, and Redis says so.
     fn is_idle(&self, context: &Context<'_>, reader: &Reader) -> bool {
-        // Only a handler can move such a line, and the skip of an unread backlog must not wait for one.
+        // If running calls hold all memory, the shard must still learn of a request to skip an unread backlog.
         let is_stuck_in_line =
             reader.is_awaiting_memory() && context.consumer.budget.stalled_for(context.now) >= INTERVAL;
         !context.shard().has_unfinished()

@@ -184,16 +184,17 @@ impl Skipper {
         };
         let queue_id = context.shard().buffer.queue_for(Some(&request.key));
         context.update_shard(|shard| shard.forget(missing.map(|id| (id, queue_id))));
+        // A parked message was chosen by its key's hash, which another key can share.
         if let Some(position) = slots.iter().position(|slot| slot.entry.key() != Some(&request.key)) {
-            context.update_shard(|shard| {
-                shard.buffer.pass_other_key(&request.key, slots[position].entry.position)
-            });
+            let id = slots[position].entry.position;
+            context.update_shard(|shard| shard.buffer.pass_other_key(&request.key, id));
             slots.truncate(position);
         }
         match &request.disposal {
             Disposal::DeadLetter { requester } => self.write(context, slots, Some(requester)),
             Disposal::Discard => {
-                self.finish(context, &Vec::from_iter(slots.into_iter().map(|slot| slot.entry)))
+                let entries: Vec<_> = slots.into_iter().map(|slot| slot.entry).collect();
+                self.finish(context, &entries);
             }
         }
     }

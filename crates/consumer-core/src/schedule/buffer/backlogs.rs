@@ -12,32 +12,35 @@ use crate::model::entry::Entry;
 use crate::model::retry::Attempts;
 use crate::schedule::slot::{Parked, Slot};
 
-/// A message that may have a certain key. Of a parked one, only the key's hash is known.
+/// A message that the search for a key comes across.
 struct Candidate {
     id: EntryId,
+    /// Of a parked message, only the key's hash is known.
+    may_have_key: bool,
     epoch: u64,
     size: usize,
     attempts: Attempts,
 }
 
 impl Candidate {
-    fn loaded(slot: &Slot, key: &[u8]) -> Option<Self> {
-        let Slot { entry, epoch, attempts, .. } = slot;
-        (entry.key() == Some(key)).then(|| Candidate {
-            id: entry.position,
-            epoch: *epoch,
-            size: entry.size,
-            attempts: *attempts,
-        })
+    fn loaded(slot: &Slot, key: &[u8]) -> Self {
+        Candidate {
+            id: slot.entry.position,
+            may_have_key: slot.entry.key() == Some(key),
+            epoch: slot.epoch,
+            size: slot.entry.size,
+            attempts: slot.attempts,
+        }
     }
 
-    fn parked(parked: &Parked, hash: u32) -> Option<Self> {
-        (parked.key_hash == Some(hash)).then(|| Candidate {
+    fn parked(parked: &Parked, hash: u32) -> Self {
+        Candidate {
             id: parked.id,
+            may_have_key: parked.key_hash == Some(hash),
             epoch: parked.epoch,
             size: parked.size(),
             attempts: parked.attempts(),
-        })
+        }
     }
 }
 
@@ -139,7 +142,7 @@ impl Buffer {
 
         let slots = queue.into_iter().flat_map(|queue| &queue.slots);
         let slots = slots.filter(move |slot| slot.entry.position >= start);
-        let mut loaded: Vec<Candidate> = slots.filter_map(|slot| Candidate::loaded(slot, key)).collect();
+        let mut loaded: Vec<Candidate> = slots.map(|slot| Candidate::loaded(slot, key)).collect();
         loaded.sort_unstable_by_key(|candidate| candidate.id);
 
         let parked = queue
@@ -147,15 +150,17 @@ impl Buffer {
             .flat_map(move |queue| {
                 queue.parked.range(queue.parked.partition_point(|parked| parked.id < start)..)
             })
-            .filter_map(move |parked| Candidate::parked(parked, hash));
+            .map(move |parked| Candidate::parked(parked, hash));
 
         let first_arrival = self.arrivals.partition_point(|(_, arrival)| arrival.id() < start);
-        let arriving = self.arrivals.range(first_arrival..).filter_map(move |(_, arrival)| match arrival {
+        let arriving = self.arrivals.range(first_arrival..).map(move |(_, arrival)| match arrival {
             Arrival::Loaded(slot) => Candidate::loaded(slot, key),
             Arrival::Parked(parked) => Candidate::parked(parked, hash),
         });
         // A message that was claimed late can wait behind newer ones.
-        merge(merge(loaded.into_iter(), parked), arriving)
+        let in_order = merge(merge(loaded.into_iter(), parked), arriving);
+        // The filter comes last, because the merge would otherwise search each sequence for its first match.
+        in_order.filter(|candidate| candidate.may_have_key)
     }
 }
 
