@@ -82,8 +82,8 @@ export function cancelSeek(context) {
 }
 
 /** Opens the seek dialog. The user must preview the effect before confirming. */
-export function seek({ group, session, onDone }) {
-  const position = positionField("Position", { required: true });
+export function seek({ group, session, onDone, suggested = "" }) {
+  const position = positionField("Position", { required: true, value: suggested });
   const shards = shardsField();
   const audit = auditFields(session);
   const plan = h("div", { class: "plan", "aria-live": "polite" });

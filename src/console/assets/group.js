@@ -209,11 +209,11 @@ export class GroupPage {
   }
 
   /** Opens the dialog for the action of a problem's next step. */
-  openDialog({ type, shardCount, memberId, consumerGroup }) {
+  openDialog({ type, shardCount, memberId, consumerGroup, to }) {
     const context = this.context();
     const dialogs = {
       RESUME: () => controls.resume(context),
-      SEEK: () => controls.seek(context),
+      SEEK: () => controls.seek({ ...context, suggested: to }),
       CANCEL_SEEK: () => controls.cancelSeek(context),
       REPAIR_SHARDS: () => actions.repair(context),
       RESIZE: () =>
