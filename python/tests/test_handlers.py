@@ -143,7 +143,7 @@ def test_finds_a_permanent_error_in_the_chain(stream: Stream) -> None:
 
     with running(stream.consumer(retry_for=3600), handle):
         wait_until(stream.is_consumed)
-    assert [letter[b"data"] for letter in stream.dead_letters()] == [b"0", b"1"]
+    assert sorted(letter[b"data"] for letter in stream.dead_letters()) == [b"0", b"1"]
 
 
 def test_dead_letters_only_the_faulty_messages_of_a_batch(stream: Stream, kind: str) -> None:
