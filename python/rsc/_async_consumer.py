@@ -26,6 +26,9 @@ Result: TypeAlias = Awaitable[object] | None
 # How long handlers that never suspend may keep the event loop.
 _TIME_SLICE = 0.001
 
+# Takes the place of what a coroutine awaits, once it has returned.
+_RETURNED = object()
+
 # An event loop keeps only weak references to its tasks.
 _tasks: set[asyncio.Task[None]] = set()
 
@@ -247,9 +250,11 @@ class AsyncConsumer(BaseConsumer[Result]):
                 await asyncio.sleep(0)
                 yield_at = time.monotonic() + _TIME_SLICE
             try:
-                batches = await _bridge.result_async(
-                    native.receive_for_handler(limit or 1, handlers)
-                )
+                operation = native.receive_for_handler(limit or 1, handlers)
+                if operation.poll():
+                    batches = operation.result()
+                else:
+                    batches = await _bridge.result_async(operation)
             except Error:
                 # `run` reports why the consumer has stopped.
                 worker.has_stopped = True
@@ -259,8 +264,13 @@ class AsyncConsumer(BaseConsumer[Result]):
                 worker.batch = batch
                 try:
                     argument = list(map(received, raw)) if limit else received(raw[0])
-                    with _tracing.process_span(self._group_name, argument):
+                    span = _tracing.process_span(self._group_name, argument)
+                    # Entering even an empty context is costly beside a quick handler.
+                    if span is _tracing.NO_SPAN:
                         await _in_own_context(_call(handler, argument))
+                    else:
+                        with span:
+                            await _in_own_context(_call(handler, argument))
                 except GeneratorExit:
                     batch.cancel()
                     raise
@@ -292,17 +302,18 @@ def _spawn(coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
 def _in_own_context(coroutine: Coroutine[Any, Any, None]) -> Generator[Any, Any, None]:
     """Isolates the coroutine's context variables as a task would, at a fraction of the cost."""
     context = contextvars.copy_context()
-    value: object = None
-    resume: Callable[[Any], object] = coroutine.send
-    while True:
-        try:
-            awaited = context.run(resume, value)
-        except StopIteration:
-            return
+    # With a default, `next` saves a handler that never suspends the cost of a `StopIteration`.
+    awaited = context.run(next, coroutine.__await__(), _RETURNED)
+    resume: Callable[[Any], object]
+    while awaited is not _RETURNED:
         try:
             resume, value = coroutine.send, (yield awaited)
         except BaseException as error:
             resume, value = coroutine.throw, error
+        try:
+            awaited = context.run(resume, value)
+        except StopIteration:
+            return
 
 
 async def _call(function: Callable[[Any], object], argument: object) -> None:
@@ -311,7 +322,7 @@ async def _call(function: Callable[[Any], object], argument: object) -> None:
         await _django.close_connections_async()
     try:
         result = function(argument)
-        if inspect.isawaitable(result):
+        if isinstance(result, types.CoroutineType) or inspect.isawaitable(result):
             result = await result
     finally:
         if uses_django:
