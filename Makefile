@@ -2,8 +2,8 @@ SHELL := bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := dev
 .PHONY: help dev example test verify static-checks long-tests lint fix docs redis properties simulate chaos \
-  delivery failover parking soak fuzz bench container-test kubernetes-test release-test clean-machine-test \
-  check-macos
+  delivery failover parking soak fuzz bench compare container-test kubernetes-test release-test \
+  clean-machine-test check-macos
 
 CARGO ?= cargo
 
@@ -96,6 +96,9 @@ fuzz: ## Fuzz metadata and HTTP requests with libFuzzer (FUZZ inputs per test)
 
 bench: redis ## Measure message throughput and heartbeat cost (BENCH_SECONDS, BENCH_PROFILE, BASELINE)
 	scripts/bench
+
+compare: redis ## Run one application on rsc, groupmq and FastStream (BENCH_PROFILE, BUILD, ARGS='--rounds 1')
+	scripts/compare $(ARGS)
 
 container-test: ## Build and test the container image; needs podman and root
 	scripts/container-test

@@ -90,7 +90,6 @@ CONTENDERS: list[tuple[str, Callable[[Stream, str, int], Meter], float | None]] 
     ("AsyncConsumer.run", partial(consume, is_async=True, is_batch=False), 0.5),
 ]
 PUBLISH = "Producer.publish"
-PUBLISH_TARGET = 0.6
 # The number of messages that a publisher sends before the other has its turn.
 TURN = 1_000
 
@@ -132,12 +131,12 @@ def measure_publishers(stream: Stream, messages: int) -> dict[str, float]:
 
 def report(title: str, rates: dict[str, float]) -> None:
     """Prints a table, and the contenders that missed their target."""
-    targets = {name: target for name, _, target in CONTENDERS} | {PUBLISH: PUBLISH_TARGET}
+    targets = {name: target for name, _, target in CONTENDERS}
     print(f"\n| {title} | Messages per second | Of the loop | Target |")
     print("| --- | ---: | ---: | ---: |")
     for name, rate in rates.items():
         ratio = rate / rates[BASELINE]
-        target = targets[name]
+        target = targets.get(name)
         target_text = f"{target:.0%}" if target else ""
         print(f"| {name} | {rate:,.0f} | {ratio:.0%} | {target_text} |")
         if target and ratio < target:

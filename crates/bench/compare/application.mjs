@@ -1,0 +1,64 @@
+// The application in Node, on rsc or groupmq. trial.py describes its input and output.
+// Usage: node application.mjs rsc|groupmq publish|consume PACKAGE_DIRECTORY
+
+import { writeSync } from "node:fs";
+import { createRequire } from "node:module";
+import { createInterface } from "node:readline";
+import { setTimeout as sleep } from "node:timers/promises";
+
+const CONCURRENCY = 64;
+const PROGRESS_EVERY = 1_000;
+
+const [system, role, directory] = process.argv.slice(2);
+const require = createRequire(`${directory}/`);
+const report = (...event) => writeSync(1, `${JSON.stringify(event)}\n`);
+let handled = 0;
+
+async function handle({ seconds, fails, sentAt }) {
+  const startedAt = sentAt && Date.now() / 1000;
+  if (seconds) await sleep(seconds * 1000);
+  if (fails) throw new Error("this release cannot handle the order");
+  if (sentAt) report("probe", sentAt, startedAt);
+  handled += 1;
+  if (handled === 1 || handled % PROGRESS_EVERY === 0) report("progress", handled, Date.now() / 1000);
+}
+
+function rsc() {
+  const { Consumer, Producer } = require(directory);
+  const producer = new Producer("orders");
+  const consumer = new Consumer("orders", "billing", { concurrency: CONCURRENCY });
+  return {
+    publish: (key, order) => producer.publish(key, order),
+    consume: () => consumer.run((message) => handle(message.data)),
+  };
+}
+
+// The intervals and the scan limit are the best that groupmq's reference advises for short jobs, fast recovery
+// and many groups.
+async function groupmq() {
+  const { Queue, Worker } = await import(`${directory}/node_modules/groupmq/dist/index.js`);
+  const Redis = require("ioredis");
+  const queue = new Queue({
+    redis: new Redis(process.env.RSC_REDIS_URL, { maxRetriesPerRequest: null }),
+    namespace: "orders",
+    jobTimeoutMs: 5_000,
+    reserveScanLimit: 100,
+    // The default of 3 would drop the messages of a bad release.
+    maxAttempts: 1_000,
+  });
+  const options = { queue, concurrency: CONCURRENCY, stalledInterval: 10_000, stalledGracePeriod: 0 };
+  return {
+    publish: (key, order) => queue.add({ groupId: key, data: order }),
+    consume: () => new Worker({ ...options, handler: (job) => handle(job.data) }).run(),
+  };
+}
+
+const client = await { rsc, groupmq }[system]();
+if (role === "consume") {
+  await client.consume();
+} else {
+  for await (const line of createInterface(process.stdin)) {
+    await Promise.all(JSON.parse(line).map(([key, order]) => client.publish(key, order)));
+  }
+  process.exit();
+}
