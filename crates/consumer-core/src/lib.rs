@@ -47,6 +47,8 @@ mod model;
 #[cfg(any(test, feature = "mutants"))]
 pub mod mutants;
 mod schedule;
+#[cfg(any(test, feature = "mutants"))]
+pub mod service;
 mod session;
 mod shared;
 #[cfg(test)]

@@ -82,7 +82,7 @@ fn blocked_messages_are_looked_up_only_after_another_client_has_acknowledged_one
     assert_eq!(service.shards[0].lookups, 0);
     assert_eq!(service.shards[0].listed(999).map(|row| row.state), Some(KeyState::Delayed));
 
-    service.shards[0].pending.retain(|id, _| shard::number_of(*id) != 999);
+    service.shards[0].pending.retain(|id, _| number_of(*id) != 999);
     service.run_for(6 * SECOND);
     assert!(service.shards[0].acknowledged.contains(&1_000));
     assert_eq!(service.shards[0].listed(999), None);

@@ -1,37 +1,28 @@
 //! Runs a whole service in virtual time: a process with a consumer for each stream, which a supervisor restarts.
 //!
-//! | Module | Responsibility |
-//! | --- | --- |
-//! | `shard` | Stands in for one shard in a Redis that loses nothing |
-//! | `retries`, `crashes` | Test when a message is retried, and when it is dead-lettered |
-//! | `requests` | Tests the requests of operators beside deploys and handlers that hang |
-//! | `simulation` | Tests with thousands of keys |
+//! The core's own tests use it, and so does the coordinator's simulation of alarms, which samples its shards.
 
-mod crashes;
-mod requests;
-mod retries;
+#![allow(clippy::unwrap_used, clippy::panic, reason = "only tests use this module")]
+
 mod shard;
-mod simulation;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use rsc_protocol::AssignedShard;
 
-use self::shard::Shard;
-use super::SECOND;
+pub use self::shard::{Shard, number_of};
 use crate::*;
 
-const MILLISECOND: Duration = Duration::from_millis(1);
-const HOUR: Duration = Duration::from_secs(3_600);
+pub const MILLISECOND: Duration = Duration::from_millis(1);
+pub const HOUR: Duration = Duration::from_secs(3_600);
 const ROUND_TRIP: Duration = Duration::from_micros(500);
-const RESTART_TIME: Duration = Duration::from_millis(200);
 /// The keys from this one on are those of [`healthy_traffic`].
-const FIRST_HEALTHY_KEY: usize = 1_000_000;
+pub const FIRST_HEALTHY_KEY: usize = 1_000_000;
 
 /// How a call ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum End {
+pub enum End {
     Success,
     Declined(Duration),
     Failure,
@@ -39,38 +30,48 @@ enum End {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Message {
-    stream: usize,
-    key: usize,
-    published_at: Duration,
-    call_time: Duration,
+pub struct Message {
+    pub stream: usize,
+    pub key: usize,
+    pub published_at: Duration,
+    pub call_time: Duration,
     /// Chooses the end from the call's start and the delivery count.
-    end: fn(Duration, u64) -> End,
+    pub end: fn(Duration, u64) -> End,
+    /// Replaces `end` in the first call. The delivery count does not show a declined one.
+    pub first_end: Option<End>,
     /// Whether the call goes on when it is cancelled.
-    ignores_cancellation: bool,
+    pub ignores_cancellation: bool,
 }
 
 impl Message {
-    fn healthy(key: usize, call_time: Duration) -> Self {
+    pub fn healthy(key: usize, call_time: Duration) -> Self {
         let end = |_, _| End::Success;
-        Message { stream: 0, key, published_at: Duration::ZERO, call_time, end, ignores_cancellation: false }
+        Message {
+            stream: 0,
+            key,
+            published_at: Duration::ZERO,
+            call_time,
+            end,
+            first_end: None,
+            ignores_cancellation: false,
+        }
     }
 
-    fn failing(key: usize) -> Self {
+    pub fn failing(key: usize) -> Self {
         Message { end: |_, _| End::Failure, ..Message::healthy(key, MILLISECOND) }
     }
 
-    fn fatal(key: usize, call_time: Duration) -> Self {
+    pub fn fatal(key: usize, call_time: Duration) -> Self {
         Message { end: |_, _| End::Crash, ..Message::healthy(key, call_time) }
     }
 
-    fn hanging(key: usize) -> Self {
+    pub fn hanging(key: usize) -> Self {
         Message { ignores_cancellation: true, ..Message::healthy(key, 1_000 * HOUR) }
     }
 }
 
 /// Returns five quick messages a second for each stream, each with a key of its own.
-fn healthy_traffic(streams: usize, length: Duration) -> impl Iterator<Item = Message> {
+pub fn healthy_traffic(streams: usize, length: Duration) -> impl Iterator<Item = Message> {
     (0..length.as_secs() as usize * 5 * streams).map(move |index| Message {
         stream: index % streams,
         published_at: MILLISECOND * (index * 200 / streams) as u32,
@@ -79,11 +80,13 @@ fn healthy_traffic(streams: usize, length: Duration) -> impl Iterator<Item = Mes
 }
 
 #[derive(Clone, Debug)]
-struct Options {
-    settings: Settings,
-    shards_per_stream: usize,
-    limits: BatchLimits,
-    kind: CallKind,
+pub struct Options {
+    pub settings: Settings,
+    pub shards_per_stream: usize,
+    pub limits: BatchLimits,
+    pub kind: CallKind,
+    /// The time from a crash until the next process has the shards.
+    pub restart_time: Duration,
 }
 
 impl Default for Options {
@@ -93,12 +96,13 @@ impl Default for Options {
             shards_per_stream: 1,
             limits: BatchLimits { messages: 1, per_key: 1 },
             kind: CallKind::Handler,
+            restart_time: 200 * MILLISECOND,
         }
     }
 }
 
 impl Options {
-    fn with(change: impl FnOnce(&mut Settings)) -> Self {
+    pub fn with(change: impl FnOnce(&mut Settings)) -> Self {
         let mut options = Options::default();
         change(&mut options.settings);
         options
@@ -127,26 +131,26 @@ struct Consumer {
     stubborn_calls: Vec<CallId>,
 }
 
-struct Service {
-    options: Options,
-    now: Duration,
+pub struct Service {
+    pub options: Options,
+    pub now: Duration,
     /// In order of publication. The position of a message here is its number.
-    messages: Vec<Message>,
+    pub messages: Vec<Message>,
     /// The starts of each message's calls.
-    starts: Vec<Vec<Duration>>,
-    shards: Vec<Shard>,
+    pub starts: Vec<Vec<Duration>>,
+    pub shards: Vec<Shard>,
     process: Process,
     /// One for each stream.
     consumers: Vec<Consumer>,
-    lives: usize,
-    crashes: usize,
+    pub lives: usize,
+    pub crashes: usize,
     /// By time, and then by the order in which they were scheduled.
     steps: BTreeMap<(Duration, usize), (usize, Step)>,
     scheduled: usize,
 }
 
 impl Service {
-    fn start(options: Options, messages: impl IntoIterator<Item = Message>) -> Self {
+    pub fn start(options: Options, messages: impl IntoIterator<Item = Message>) -> Self {
         let mut messages = Vec::from_iter(messages);
         messages.sort_by_key(|message| message.published_at);
         let streams = messages.iter().map(|message| message.stream + 1).max().unwrap();
@@ -181,6 +185,7 @@ impl Service {
         for stream in 0..self.shards.len() / self.options.shards_per_stream {
             let name = format!("life-{}.", self.lives);
             let settings = Settings {
+                member_id: self.member_id(),
                 consumer_name: name.clone(),
                 group_hash: stream as u64,
                 ..self.options.settings.clone()
@@ -207,14 +212,19 @@ impl Service {
         }
     }
 
-    fn kill(&mut self) {
+    /// Returns the member ID of the running process.
+    pub fn member_id(&self) -> String {
+        format!("{}-{}", self.options.settings.member_id, self.lives)
+    }
+
+    pub fn kill(&mut self) {
         self.crashes += 1;
-        self.now += RESTART_TIME;
+        self.now += self.options.restart_time;
         self.start_process();
     }
 
     /// Replaces the process once it has drained its shards.
-    fn deploy(&mut self) {
+    pub fn deploy(&mut self) {
         for stream in 0..self.consumers.len() {
             self.handle(stream, Event::StopRequested);
             for shard in 0..self.options.shards_per_stream as u32 {
@@ -227,13 +237,13 @@ impl Service {
         self.start_process();
     }
 
-    fn run_for(&mut self, time: Duration) {
+    pub fn run_for(&mut self, time: Duration) {
         let end = self.now + time;
         self.run_until(|service| service.now >= end);
     }
 
     #[track_caller]
-    fn run_until(&mut self, is_done: impl Fn(&Service) -> bool) {
+    pub fn run_until(&mut self, is_done: impl Fn(&Service) -> bool) {
         while !is_done(self) {
             let ((time, _), (stream, step)) = self.steps.pop_first().unwrap();
             assert!(time < 2 * HOUR, "the condition never comes true");
@@ -313,11 +323,12 @@ impl Service {
         let mut end = End::Success;
         let call = delivered[0].ticket.call;
         for delivery in delivered {
-            let number = shard::number_of(delivery.entry.position);
+            let number = number_of(delivery.entry.position);
             let message = &self.messages[number];
+            let first_end = message.first_end.filter(|_| self.starts[number].is_empty());
             self.starts[number].push(self.now);
             call_time = call_time.max(message.call_time);
-            end = end.max((message.end)(self.now, delivery.delivery_count));
+            end = end.max(first_end.unwrap_or_else(|| (message.end)(self.now, delivery.delivery_count)));
             self.consumers[stream].stubborn_calls.extend(message.ignores_cancellation.then_some(call));
         }
         self.consumers[stream]
@@ -363,7 +374,7 @@ impl Service {
     }
 
     /// Returns the keys of the dead letters, in ascending order.
-    fn dead_keys(&self) -> Vec<usize> {
+    pub fn dead_keys(&self) -> Vec<usize> {
         let numbers = self.shards.iter().flat_map(|shard| &shard.dead_letters);
         let mut keys: Vec<usize> = numbers.map(|number| self.messages[*number].key).collect();
         keys.sort_unstable();
@@ -371,18 +382,18 @@ impl Service {
     }
 
     /// Returns the number of the first message with this key.
-    fn number_of_key(&self, key: usize) -> usize {
+    pub fn number_of_key(&self, key: usize) -> usize {
         self.messages.iter().position(|message| message.key == key).unwrap()
     }
 
     /// Returns whether the first message with this key is acknowledged.
-    fn is_finished(&self, key: usize) -> bool {
+    pub fn is_finished(&self, key: usize) -> bool {
         let number = self.number_of_key(key);
         self.shards.iter().any(|shard| shard.acknowledged.contains(&number))
     }
 
     /// Returns the longest wait for the first call, among the healthy messages published at `since` or later.
-    fn longest_healthy_wait(&self, since: Duration) -> Duration {
+    pub fn longest_healthy_wait(&self, since: Duration) -> Duration {
         let messages = self.messages.iter().zip(&self.starts);
         let measured =
             messages.filter(|(message, _)| message.key >= FIRST_HEALTHY_KEY && message.published_at >= since);

@@ -15,29 +15,31 @@ use super::Message;
 use crate::*;
 
 #[derive(Default)]
-pub(super) struct Shard {
+pub struct Shard {
     /// The key of each message. Those whose IDs are in the future have not been published yet.
     messages: BTreeMap<EntryId, usize>,
-    last_delivered: EntryId,
-    pub(super) pending: BTreeMap<EntryId, Pending>,
+    pub last_delivered: EntryId,
+    pub pending: BTreeMap<EntryId, Pending>,
     owner: String,
-    pub(super) key_list: KeyPages,
-    pub(super) requests: Vec<KeyRequest>,
+    /// The JSON of the last report.
+    pub report: String,
+    pub key_list: KeyPages,
+    pub requests: Vec<KeyRequest>,
     /// The numbers of these messages.
-    pub(super) acknowledged: BTreeSet<usize>,
-    pub(super) dead_letters: Vec<usize>,
+    pub acknowledged: BTreeSet<usize>,
+    pub dead_letters: Vec<usize>,
     /// The messages that were looked up one by one.
-    pub(super) lookups: usize,
+    pub lookups: usize,
 }
 
-pub(super) struct Pending {
-    pub(super) consumer: String,
-    pub(super) count: u64,
+pub struct Pending {
+    pub consumer: String,
+    pub count: u64,
     /// Its idle time, less the time at which it had that, in milliseconds.
     idle_at_zero: i64,
 }
 
-pub(super) fn number_of(id: EntryId) -> usize {
+pub fn number_of(id: EntryId) -> usize {
     id.sequence as usize - 1
 }
 
@@ -52,7 +54,7 @@ impl Shard {
     }
 
     /// Returns the row of a key in the key list.
-    pub(super) fn listed(&self, key: usize) -> Option<&ListedKey> {
+    pub fn listed(&self, key: usize) -> Option<&ListedKey> {
         let key = key.to_string();
         let page = self.key_list.get(&page_of(Some(key_hash(key.as_bytes()))))?;
         page.keys.iter().find(|row| row.is_key(key.as_bytes()))
@@ -71,7 +73,10 @@ impl Shard {
                 return Some((published_at.saturating_sub(now), Reply::WaitEnded(WaitEnd::Message)));
             }
             Request::AsOwner(check, step) => {
-                self.owner = format!("{}:{}", check.name, check.new_count);
+                // A report that was sent during an acknowledgement has an older count.
+                if !matches!(step, OwnerStep::StoreReport { .. }) {
+                    self.owner = format!("{}:{}", check.name, check.new_count);
+                }
                 self.take_owner_step(step)
             }
             Request::Read { count, .. } => self.read(*count, name, now),
@@ -122,7 +127,8 @@ impl Shard {
                     self.acknowledged.insert(number_of(*id));
                 }
             }
-            OwnerStep::StoreReport { pages, .. } => {
+            OwnerStep::StoreReport { report, pages } => {
+                self.report.clone_from(report);
                 self.key_list
                     .extend(pages.iter().map(|(number, json)| (*number, KeyPage::decode(json.as_bytes()))));
                 self.key_list.retain(|_, page| !page.keys.is_empty());
@@ -136,10 +142,13 @@ impl Shard {
         self.messages.range((Bound::Excluded(after), Bound::Unbounded)).map(|(id, _)| *id)
     }
 
+    /// Returns the messages that have been published, and not delivered.
+    pub fn unread(&self, now: Duration) -> impl Iterator<Item = EntryId> {
+        self.ids_after(self.last_delivered).take_while(move |id| id.milliseconds as i64 <= millis(now))
+    }
+
     fn read(&mut self, count: usize, name: &str, now: Duration) -> Reply {
-        let published =
-            self.ids_after(self.last_delivered).take_while(|id| id.milliseconds as i64 <= millis(now));
-        let ids: Vec<EntryId> = published.take(count).collect();
+        let ids: Vec<EntryId> = self.unread(now).take(count).collect();
         for id in &ids {
             self.last_delivered = *id;
             self.pending

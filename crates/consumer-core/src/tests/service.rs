@@ -1,0 +1,18 @@
+//! Tests a whole [`Service`] in virtual time.
+//!
+//! | Module | Responsibility |
+//! | --- | --- |
+//! | `retries`, `crashes` | Test when a message is retried, and when it is dead-lettered |
+//! | `requests` | Tests the requests of operators beside deploys and handlers that hang |
+//! | `simulation` | Tests with thousands of keys |
+
+mod crashes;
+mod requests;
+mod retries;
+mod simulation;
+
+use std::time::Duration;
+
+use super::SECOND;
+use crate::service::*;
+use crate::*;
