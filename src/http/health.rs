@@ -10,7 +10,7 @@ use rsc_protocol::admin::GroupResponse;
 use rsc_protocol::instance::{Health, HealthStatus, ReplicaShortfall, StoreHealth, UnhealthyGroup};
 use rsc_protocol::lag::GroupLag;
 use rsc_protocol::memory::{MemoryCondition, MemoryProblem};
-use rsc_protocol::problems::{GroupProblems, Problem};
+use rsc_protocol::problems::{GroupProblems, Severity};
 use rsc_store::StoreError;
 
 use super::error::ApiError;
@@ -98,7 +98,8 @@ async fn check(state: &AppState, streams: &Streams) -> (Health, InstanceState) {
     };
     let unsampled_groups = group_count.unwrap_or(0).saturating_sub(coordinator.lag().sampled_count(allows));
     let unreplicated_groups = coordinator.health().unreplicated_groups();
-    let degraded_groups: Vec<GroupProblems> = lag.groups.into_iter().filter_map(errors_of).collect();
+    let degraded_groups = problems_with(Severity::Error, &lag.groups);
+    let group_warnings = problems_with(Severity::Warning, &lag.groups);
 
     // Redis errors can name the keys of any stream.
     let redact = |message: String| if streams.is_limited() { REDACTED.to_owned() } else { message };
@@ -155,6 +156,7 @@ async fn check(state: &AppState, streams: &Streams) -> (Health, InstanceState) {
         group_count,
         unhealthy_groups,
         degraded_groups,
+        group_warnings,
         unsampled_groups,
         memory_problems: lag.memory_problems,
         missing,
@@ -172,11 +174,17 @@ fn unhealthy(group: GroupResponse) -> UnhealthyGroup {
     }
 }
 
-/// Returns the errors in a group's sample, if it has any.
-fn errors_of(lag: GroupLag) -> Option<GroupProblems> {
-    let GroupLag { stream_prefix, consumer_group, problems, .. } = lag;
-    let problems: Vec<_> = problems.into_iter().filter(Problem::is_error).take(MAX_LISTED_PROBLEMS).collect();
-    (!problems.is_empty()).then_some(GroupProblems { stream_prefix, consumer_group, problems })
+/// Returns the groups whose samples show problems of this severity, with those problems.
+fn problems_with(severity: Severity, groups: &[GroupLag]) -> Vec<GroupProblems> {
+    let select = |lag: &GroupLag| {
+        let problems = lag.problems.iter().filter(|problem| problem.severity == severity);
+        GroupProblems {
+            stream_prefix: lag.stream_prefix.clone(),
+            consumer_group: lag.consumer_group.clone(),
+            problems: problems.take(MAX_LISTED_PROBLEMS).cloned().collect(),
+        }
+    };
+    groups.iter().map(select).filter(|group| !group.problems.is_empty()).collect()
 }
 
 fn describe_degraded(first: &GroupProblems, count: usize) -> Option<String> {

@@ -209,6 +209,7 @@ fn record_lag(labels: &Labels<'_>, lag: &GroupLag) {
     labels.set("rsc_group_lag", total.lag as f64);
     labels.set("rsc_group_lag_is_at_least", total.lag_is_at_least);
     labels.set("rsc_group_blocked_messages", lag.blocked_messages as f64);
+    labels.set("rsc_group_harmed_keys_ratio", f64::from(lag.harmed_keys_percent) / 100.0);
     labels.set("rsc_group_unread", total.unread as f64);
     labels.set("rsc_group_pending", total.pending as f64);
     labels.set("rsc_group_length", total.length as f64);

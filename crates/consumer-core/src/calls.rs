@@ -261,6 +261,7 @@ impl Calls {
         let reason = overdue.reason;
         if let Cancellation::TimedOut(timeout) = reason {
             step.consumer.saturation.add_unsuccessful_call(timeout, step.now);
+            // A batch's timeout is a failure of none of its messages.
             if let [Some(attempt)] = &call.attempts[..] {
                 let failure =
                     attempt.expected_failure(reason.to_string().into(), &step.consumer.rules(step.now));
@@ -269,9 +270,6 @@ impl Calls {
                     let slot = &attempt.taken.slot;
                     session.context(step).note_failure(&slot.entry, slot.failure.is_none());
                 }
-            } else {
-                // A batch's timeout is a failure of none of its messages.
-                note_failed_batch(step, sessions, call.attempts());
             }
         }
         let settings = &step.consumer.settings;
@@ -307,12 +305,6 @@ impl Calls {
                 ..OutcomeScope::of(tickets.iter().filter_map(attempt_of))
             },
         };
-        if scope.messages > 1 && matches!(outcome, Outcome::Failed { .. }) {
-            let has_own_outcome = |ticket: &&Ticket| {
-                self.calls.get(&ticket.call).is_some_and(|call| call.imposed_outcome().is_none())
-            };
-            note_failed_batch(step, sessions, tickets.iter().filter(has_own_outcome).filter_map(attempt_of));
-        }
         for ticket in tickets {
             let Some(call) = self.calls.get_mut(&ticket.call) else { continue };
             if let Some(attempt) = call.attempts.get_mut(ticket.index).and_then(Option::take) {
@@ -589,21 +581,6 @@ fn take_from_scheduler(step: &mut Step<'_>, limits: BatchLimits) -> Option<(Call
     let free_handlers = step.consumer.idle_handlers + 1;
     let call = step.consumer.scheduler.take(limits, free_handlers, step.now, |taken| messages.push(taken))?;
     Some((CallId(call.number), messages.into_iter().map(|taken| Some(Attempt::new(taken, call))).collect()))
-}
-
-/// Notes a failed batch for the reports, in which it counts for at most one key.
-fn note_failed_batch<'a>(
-    step: &mut Step<'_>,
-    sessions: &mut Sessions,
-    attempts: impl Iterator<Item = &'a Attempt>,
-) {
-    let mut is_counted = false;
-    for attempt in attempts {
-        let Some(session) = sessions.by_shard_id_mut(attempt.taken.shard()) else { continue };
-        let slot = &attempt.taken.slot;
-        let may_join = !is_counted && slot.failure.is_none();
-        is_counted |= session.context(step).note_batch_failure(&slot.entry, may_join);
-    }
 }
 
 fn end_attempt(

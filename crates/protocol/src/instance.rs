@@ -31,6 +31,9 @@ pub struct Health {
     /// The first 100 groups whose lag sample is stale or shows an error, with those problems.
     #[serde(default)]
     pub degraded_groups: Vec<crate::problems::GroupProblems>,
+    /// The warnings in the lag samples of the 100 worst groups. They do not affect `status`.
+    #[serde(default)]
+    pub group_warnings: Vec<crate::problems::GroupProblems>,
     /// The number of groups that have no lag sample yet, so that `status` says nothing about their messages.
     #[serde(default)]
     pub unsampled_groups: usize,

@@ -69,9 +69,6 @@ pub struct ListedKey {
     /// When the next attempt is due, in milliseconds since 1970 on the owner's clock.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub due_at: Option<u64>,
-    /// Whether the key counts in the report's [`failure_streak`](crate::pending::ShardReport::failure_streak).
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub is_in_streak: bool,
 }
 
 /// Returns the number of the page that lists the key with this hash, or the message without a key.
@@ -174,7 +171,6 @@ mod tests {
             error: Some("é".repeat(256)),
             failing_ms: Some(3_600_000),
             due_at: Some(1_800_000_000_000),
-            is_in_streak: false,
         };
         KeyPage::decode(KeyPage { keys: vec![row; keys], is_cut_short: false }.encode().as_bytes())
     }

@@ -46,8 +46,12 @@ pub struct GroupLag {
     /// or held key.
     #[serde(default)]
     pub blocked_messages: u64,
+    /// The share of the recent keys that keep failing, keep being declined or get dead letters, from 0 to 100.
+    #[serde(default)]
+    pub harmed_keys_percent: u8,
     /// The longest wait of a message in the shards that are neither paused nor seeking, or 0. It leaves out
-    /// retained jobs, and the messages of failing, declined and held keys. A long call counts from its start.
+    /// retained jobs, and the messages of keys that are failing, declined, held or catching up.
+    /// A long call counts from its start.
     #[serde(default)]
     pub oldest_unpaused_age_ms: u64,
     /// The shards whose older messages the group has to finish after a resize, to keep key order.

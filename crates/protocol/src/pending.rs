@@ -21,8 +21,6 @@ pub const MAX_REPORT_BYTES: usize = 16 * 1_024;
 pub const MAX_KEY_BYTES: usize = 256;
 /// The length in bytes to which a reported error is cut.
 pub const MAX_ERROR_BYTES: usize = 512;
-/// The number of keys that have to begin to fail, with no success between, to count as an outage.
-pub const OUTAGE_KEYS: usize = 5;
 /// The error that an owner reports for a message that has only failed in a former owner.
 pub const EARLIER_ERROR: &str = "an attempt failed before the shard's last handoff";
 
@@ -42,14 +40,20 @@ pub struct ShardReport {
     /// The keys whose last attempt has failed, including unlisted ones. Absent if there are none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failing: Option<FailingKeys>,
-    /// The shard's keys that have begun to fail since the owner's last success in any shard, up to
-    /// [`OUTAGE_KEYS`].
-    #[serde(default, skip_serializing_if = "is_zero")]
-    pub failure_streak: u64,
+    /// Those of the owner's recent keys that are harmed in this shard. Absent if there are none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub harmed: Option<HarmedKeys>,
     /// The messages that no free handler could start, including those of unlisted keys. Absent if there are
     /// none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub blocked: Option<BlockedMessages>,
+    /// Whether the handler keeps declining the oldest of the `blocked` messages.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub keeps_declining: bool,
+    /// The oldest message of the keys that are working off a backlog faster than it has grown. `queued_id`
+    /// leaves those keys out.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub catching_up_id: Option<EntryId>,
     /// Present while keys of the owner wait, because its handlers' calls hang or time out.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub handlers_taken: Option<TakenHandlers>,
@@ -87,6 +91,22 @@ pub struct FailingKeys {
     pub longest_ms: u64,
 }
 
+/// The recent keys whose messages are not being handled (protocol: "Harmed keys").
+///
+/// An owner with many recent keys counts only a random sample of them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct HarmedKeys {
+    /// The keys whose message keeps failing or crashing.
+    pub failing: u32,
+    /// The keys whose message keeps being declined.
+    pub declined: u32,
+    /// The other keys whose last finished message is a dead letter.
+    pub dead_lettered: u32,
+    /// All recent keys, harmed or not, in all shards of the owner.
+    pub out_of: u32,
+}
+
 /// The messages of one shard whose keys are failing, declined, overdue or held (protocol: "Reports").
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -108,10 +128,6 @@ pub struct TakenHandlers {
     /// Whether that is longer than the owner expects its calls to take.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_stuck: bool,
-}
-
-fn is_zero(count: &u64) -> bool {
-    *count == 0
 }
 
 /// A key and its first unfinished message.

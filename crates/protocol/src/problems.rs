@@ -226,6 +226,8 @@ pub enum ProblemKind {
     ResizeBlocked,
     /// A message is older than the stall timeout, for example because of a long job or too much load.
     Behind,
+    /// Handlers keep declining the messages of many keys, or a message that holds up other keys.
+    Declining,
     /// Consumers report keys whose handler keeps failing. Some keys may always do so, so it comes late.
     Failing,
     /// The dead-letter stream has messages.

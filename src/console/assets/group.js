@@ -431,6 +431,7 @@ function flowFacts(group, { flow, liveMembers, shardCount }) {
     fact("Lag", lagWithParts(flow?.total)),
     fact("Oldest", oldestOf(flow?.total)),
     fact("Dead letters", deadLettersOf(flow, group)),
+    flow?.harmedKeysPercent ? fact("Recent keys harmed", `${flow.harmedKeysPercent}%`) : null,
     fact("Members", amount(liveMembers)),
     fact("Shards", amount(shardCount)),
     fact("Sampled", sampleAge(flow, storeNow())),

@@ -157,6 +157,8 @@ const LAG: &[Metric] = define! {
     Gauge rsc_group_lag_is_at_least() "1 if the lag of any shard is only a lower bound.";
     Gauge rsc_group_blocked_messages()
         "The part of the lag that waits behind failing, declined or held keys. More consumers do not reduce it.";
+    Gauge rsc_group_harmed_keys_ratio()
+        "Share of the recent keys that keep failing, keep being declined or get dead letters, from 0 to 1.";
     Gauge rsc_group_unread() "Messages not yet delivered.";
     Gauge rsc_group_pending() "Messages delivered and not acknowledged.";
     Gauge rsc_group_length() "Messages stored in the group's shards.";
@@ -165,7 +167,7 @@ const LAG: &[Metric] = define! {
     Gauge rsc_group_dead_letters() "Messages in the group's dead-letter stream.";
     Gauge rsc_group_dead_letter_rate() "Growth of that stream per second, over the last six samples.";
     Gauge rsc_group_oldest_unacked_age_seconds()
-        "Longest wait of a message outside paused shards, retained jobs and failing, declined or held keys, or 0.";
+        "Longest wait of a message outside paused shards, retained jobs and keys that are blocked or catching up.";
     Gauge rsc_group_order_wait_shards()
         "Shards whose messages from before a resize hold back the group's newer messages.";
     Gauge rsc_group_order_wait_seconds() "Time for which this instance has seen such shards, or 0.";

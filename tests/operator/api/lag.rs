@@ -101,7 +101,7 @@ async fn error_of_failing_keys_needs_the_messages_role() {
     run(&redis, "XREADGROUP GROUP billing m1 STREAMS orders:1 >").await;
     let row =
         json!({"id": "5-0", "state": "FAILING", "attempts": 1, "lastError": "s3cret", "queueLength": 1});
-    let report = json!({"memberId": "m1", "failureStreak": 5, "keys": [row]});
+    let report = json!({"memberId": "m1", "harmed": {"failing": 10, "outOf": 10}, "keys": [row]});
     run(&redis, &format!("HSET orders:{{orders:1}}:billing:mailbox report {report}")).await;
 
     let api = secure.api();
@@ -129,18 +129,18 @@ async fn outage_without_pending_messages_is_an_error_until_its_owner_reports_a_s
     let stream = Stream::create(&api, "orders", 3, &["billing"]).await;
     let member = Member::without_instance_id(&api, stream.group(), "m1");
     heartbeat_until_stable(&api, stream.group(), &mut [member]).await;
-    let store_streak = async |keys: u64| {
-        let report = json!({"memberId": "m1", "failureStreak": keys});
+    let store_harmed = async |keys: u64| {
+        let report = json!({"memberId": "m1", "harmed": {"deadLettered": keys, "outOf": 20}});
         run(&redis, &format!("HSET orders:{{orders:1}}:billing:mailbox report {report}")).await;
     };
     let has_outage = |lag: &GroupLag| lag.problems.iter().any(|it| it.kind == Kind::Failing && it.is_error());
     sample(&api, stream.group(), |lag| lag.dead_letters == Some(0)).await;
 
-    store_streak(5).await;
+    store_harmed(10).await;
     add(&redis, "orders:1", 5).await;
     run(&redis, "XREADGROUP GROUP billing m1 NOACK STREAMS orders:1 >").await;
     add(&redis, &rsc_protocol::keys::dead_letter_key(stream.group()), 5).await;
-    sample(&api, stream.group(), has_outage).await;
+    assert_eq!(sample(&api, stream.group(), has_outage).await.harmed_keys_percent, 50);
     // The error outlasts both the rate of dead letters and the stall timeout.
     let seen_at = Instant::now();
     sample(&api, stream.group(), |lag| {
@@ -149,8 +149,10 @@ async fn outage_without_pending_messages_is_an_error_until_its_owner_reports_a_s
     })
     .await;
 
-    store_streak(0).await;
+    store_harmed(0).await;
     sample(&api, stream.group(), |lag| !has_outage(lag)).await;
+    let health = Cli::for_urls(&[&daemon.url()]).run(&["health"]).await.stdout;
+    assert!(health.contains("is ready\nwarning: orders/billing: DEAD_LETTERS"), "{health}");
 }
 
 #[tokio::test]

@@ -31,6 +31,8 @@ pub(crate) enum Event {
     FirstFailure,
     RepeatedFailure,
     FailedBatch,
+    /// A message has been declined for so long that its key counts as harmed.
+    LastingDecline,
     DeadLetter,
     UnstoredDeadLetter,
 }
@@ -41,6 +43,7 @@ const EVENT_COUNT: usize = Event::UnstoredDeadLetter as usize + 1;
 pub(crate) struct Line<'a> {
     pub(crate) shard: &'a str,
     pub(crate) entry: &'a Entry,
+    /// Empty for a decline.
     pub(crate) error: &'a str,
     pub(crate) deliveries: Option<u64>,
     pub(crate) retry_in: Option<Duration>,
@@ -62,6 +65,7 @@ pub(crate) fn log(context: &Context, event: Event, line: &Line<'_>) {
     let text = match event {
         Event::FirstFailure | Event::RepeatedFailure => "handler failed; message will be retried",
         Event::FailedBatch => "batch not handled; retrying it in halves",
+        Event::LastingDecline => "handler keeps declining the message; its key waits",
         Event::DeadLetter => "handler failed; message will be dead-lettered",
         Event::UnstoredDeadLetter => "failed to store dead letter; retrying",
     };
@@ -77,14 +81,14 @@ pub(crate) fn log(context: &Context, event: Event, line: &Line<'_>) {
                 messages = line.batch_size,
                 deliveries = line.deliveries,
                 retry_in_ms = line.retry_in.map(|delay| u64::try_from(delay.as_millis()).unwrap_or(u64::MAX)),
-                error,
+                error = Some(error.as_str()).filter(|error| !error.is_empty()),
                 "{text}"
             )
         };
     }
     match event {
         _ if !is_admitted => log_at!(debug),
-        Event::RepeatedFailure | Event::FailedBatch => log_at!(warn),
+        Event::RepeatedFailure | Event::FailedBatch | Event::LastingDecline => log_at!(warn),
         Event::FirstFailure | Event::DeadLetter | Event::UnstoredDeadLetter => log_at!(error),
     }
 }
@@ -139,6 +143,7 @@ impl FailureLog {
             first_failures = count(Event::FirstFailure),
             repeated_failures = count(Event::RepeatedFailure),
             failed_batches = count(Event::FailedBatch),
+            declined = count(Event::LastingDecline),
             dead_letters = count(Event::DeadLetter),
             unstored_dead_letters = count(Event::UnstoredDeadLetter),
             hint = "see rsc pending and rsc dlq, or log at the debug level",
@@ -283,7 +288,7 @@ mod tests {
             assert!(admit(Event::FirstFailure, new_error, "key", start), "{new_error}");
             assert!(admit(Event::DeadLetter, &error_of(0), &name(0), start));
             assert!(admit(Event::FirstFailure, &error_of(0), &name(0), WINDOW));
-            assert_eq!(limiter.take_left_out(), Some([5_000 - lines as u64, 0, 0, 0, 0]));
+            assert_eq!(limiter.take_left_out(), Some([5_000 - lines as u64, 0, 0, 0, 0, 0]));
             assert_eq!(limiter.take_left_out(), None);
         }
     }

@@ -59,6 +59,8 @@ pub enum Notice {
         entry: Arc<Entry>,
         reason: Arc<str>,
     },
+    /// The message was declined again, at least 30 s after its first call. Further declines have no notice.
+    KeepsDeclining(Arc<Entry>),
     Failed(Box<FailedAttempt>),
     DeadLettered(Arc<Entry>),
     /// The message's call has been running for `stalled_after`.

@@ -12,6 +12,7 @@ use rsc_protocol::pending::shorten_key;
 use super::batch::Batch;
 use super::fair_queue::Start;
 use super::gate::Gate;
+use super::history::{HARMED_AFTER, Harm, KeyHistory};
 use super::key_state::{KeyState, LastAttempt, Wait};
 use super::lane::Lane;
 use super::ledger::Ledger;
@@ -61,6 +62,8 @@ pub(super) struct KeyQueue {
     pub(super) last_call: Duration,
     /// The last message's part of its call.
     last_message_time: Duration,
+    /// `None` for most keys, which neither fail nor have a backlog.
+    history: Option<Box<KeyHistory>>,
     pub(super) slots: VecDeque<Slot>,
     /// The later messages, in ID order.
     pub(super) parked: VecDeque<Parked>,
@@ -87,6 +90,7 @@ impl KeyQueue {
             backlog_time,
             last_call: Duration::ZERO,
             last_message_time: Duration::ZERO,
+            history: None,
             slots: VecDeque::new(),
             parked: VecDeque::new(),
             taken: VecDeque::new(),
@@ -413,11 +417,17 @@ impl KeyQueue {
             ledger.remove(&slot);
             finished.push(slot.entry.position);
             self.note_progress();
+            if !self.is_fresh && self.len() > 0 {
+                self.history.get_or_insert_default().add_finished(now);
+            }
         }
         if self.taken.contains(&None) {
             return;
         }
         let first_result = self.taken.drain(..).next().flatten();
+        if first_result.is_some() && self.slots.front().is_some_and(Slot::is_repeated) {
+            self.history.get_or_insert_default().add_setback(now);
+        }
         match first_result {
             Some(Disposition::Retry(delay)) if !delay.is_zero() => {
                 self.park_all(ledger);
@@ -442,7 +452,45 @@ impl KeyQueue {
 
     fn note_progress(&mut self) {
         self.window = self.window.saturating_add(1);
+        self.forget_first_message();
+    }
+
+    /// Forgets how the key has fared with a message that has left the queue.
+    fn forget_first_message(&mut self) {
         self.has_just_waited = false;
+        if let Some(history) = &mut self.history {
+            history.setbacks = None;
+        }
+    }
+
+    /// Returns why the key is harmed, if it is (protocol: "Harmed keys").
+    pub(super) fn harm(&self, now: Duration) -> Option<Harm> {
+        let setbacks = self.history.as_ref().and_then(|history| history.setbacks);
+        if self.last_attempt() == LastAttempt::Declined {
+            // One decline is a postponement, however long its delay is.
+            let is_repeated =
+                setbacks.is_some_and(|setbacks| setbacks.last_at >= setbacks.first_at + HARMED_AFTER);
+            return is_repeated.then_some(Harm::Declined);
+        }
+        let attempts = match self.slots.front() {
+            Some(slot) => slot.attempts,
+            None => self.parked.front()?.attempts(),
+        };
+        let is_long_ago = |time: Duration| now >= time + HARMED_AFTER;
+        // A message has no failure of its own while it fails or hangs together with its batch.
+        let is_failing = attempts.is_prime_suspect()
+            || self.failed().is_some_and(|failed| failed.failing_for(now) >= HARMED_AFTER)
+            || setbacks.is_some_and(|setbacks| is_long_ago(setbacks.first_at))
+            || matches!(self.state, KeyState::Overdue { since } if is_long_ago(since));
+        is_failing.then_some(Harm::Failing)
+    }
+
+    /// See [`KeyHistory::is_catching_up`]. It is `None` for the messages that run in shard order, whose backlog
+    /// is unread.
+    pub(super) fn is_catching_up(&self, now: Duration, clock_origin: Duration) -> Option<bool> {
+        let history = self.history.as_ref().filter(|_| self.has_key)?;
+        let published_at = Duration::from_millis(self.first_id()?.milliseconds);
+        history.is_catching_up(self.len(), (clock_origin + now).saturating_sub(published_at), now)
     }
 
     /// Returns the parked messages that should be fetched now.
@@ -507,7 +555,7 @@ impl KeyQueue {
         }
         if position == 0 {
             self.unschedule();
-            self.has_just_waited = false;
+            self.forget_first_message();
         }
     }
 

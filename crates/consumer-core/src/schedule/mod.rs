@@ -15,6 +15,7 @@
 //! | [`batch`] | Which messages may run together |
 //! | [`ledger`], [`slot`] | What is kept of a message, and how much memory that takes |
 //! | [`gate`] | Which keys wait for another shard, a former owner or an overdue call |
+//! | [`history`] | When a key is harmed, and whether its backlog shrinks |
 //! | [`key_state`] | What a key waits for |
 //! | [`lane`] | Which lane's turn it is |
 //! | [`rotation`], [`fair_queue`] | Which key's turn it is within a lane |
@@ -24,6 +25,7 @@ mod batch;
 mod buffer;
 mod fair_queue;
 mod gate;
+mod history;
 mod key_queue;
 mod key_state;
 mod lane;
@@ -40,6 +42,7 @@ mod turns;
 
 pub(crate) use self::buffer::{FetchPlan, PageChange, QueueId};
 pub(crate) use self::gate::{OverdueKeys, RetainedMessages};
+pub(crate) use self::history::{HARMED_AFTER, Harm};
 pub(crate) use self::retained_call::CallResult;
 pub(crate) use self::running::StartedBatch;
 pub(crate) use self::scheduler::{ReadPlan, Scheduler, Taken};

@@ -44,6 +44,10 @@ impl Taken {
     pub(crate) fn shard(&self) -> ShardId {
         self.key.shard
     }
+
+    pub(crate) fn queue_id(&self) -> QueueId {
+        self.key.queue
+    }
 }
 
 /// The limits of a shard's next read.

@@ -8,7 +8,7 @@ use super::dead_letters::{DeadLetterWrite, WriteProgress};
 use crate::interface::notice::Work;
 use crate::interface::request::{Answer, DeadLetter, Request};
 use crate::model::ids::{CallId, Task};
-use crate::schedule::Disposition;
+use crate::schedule::{Disposition, Harm};
 use crate::shared::attempt::{self, Attempt, DeadLetterResult, IMMEDIATELY, Next};
 
 /// A message whose attempt has ended, and that waits for Redis. So does its key.
@@ -94,7 +94,10 @@ impl Completion {
             WriteProgress::Waiting => {
                 return Some(Completion { attempt, state: State::DeadLettering(write) });
             }
-            WriteProgress::Stored => DeadLetterResult::Stored,
+            WriteProgress::Stored => {
+                context.note_dead_letter(&attempt.taken.slot.entry);
+                DeadLetterResult::Stored
+            }
             WriteProgress::Failed(failure) => {
                 let entry = Arc::clone(&attempt.taken.slot.entry);
                 let is_refused = failure.code().is_some();
@@ -115,7 +118,15 @@ pub(crate) fn settle(context: &mut Context<'_>, attempt: Attempt, disposition: D
     if disposition == Disposition::Ack && !taken.slot.is_final() {
         context.process.evidence.add_success(call.started_at);
     }
-    let consumer = &mut *context.consumer;
-    consumer.scheduler.settle(&call, taken, disposition, context.now);
-    context.process.leave_turns((consumer.id, CallId(call.number)), context.actions);
+    let queue_id = taken.queue_id();
+    let keeps_declining =
+        |context: &Context<'_>| context.shard().buffer.harm(queue_id, context.now) == Some(Harm::Declined);
+    let may_become_harmed = taken.slot.is_declined && !keeps_declining(context);
+    let declined = may_become_harmed.then(|| Arc::clone(&taken.slot.entry));
+
+    context.consumer.scheduler.settle(&call, taken, disposition, context.now);
+    context.process.leave_turns((context.consumer.id, CallId(call.number)), context.actions);
+    if let Some(entry) = declined.filter(|_| keeps_declining(context)) {
+        context.note_lasting_decline(entry);
+    }
 }

@@ -1,5 +1,6 @@
 //! The state that a session's tasks share, and their means to act.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use rsc_protocol::key_list::Coverage;
@@ -23,6 +24,7 @@ use crate::schedule::Shard;
 use crate::shared::attempt::Rules;
 use crate::shared::evidence::ProcessMessage;
 use crate::shared::process::Process;
+use crate::shared::recent_keys::RecentKey;
 use crate::shared::step::{Shared, Step};
 
 /// A request whose answer the session waits for.
@@ -55,6 +57,8 @@ pub(crate) struct SessionState {
     pub(super) stored_report: String,
     pub(super) key_list: KeyList,
     pub(super) failed_keys: FailedKeys,
+    /// The first message that the session has read. It has claimed all earlier ones.
+    first_read: Option<EntryId>,
     /// Why replicas did not confirm the last read, claim or acknowledgement that Redis executed.
     pub(super) unconfirmed: Option<RequestError>,
     pub(super) has_reported_deletion: bool,
@@ -77,6 +81,7 @@ impl SessionState {
             stored_report: String::new(),
             key_list: KeyList::default(),
             failed_keys: FailedKeys::default(),
+            first_read: None,
             unconfirmed: None,
             has_reported_deletion: false,
             has_unrouted_message: false,
@@ -119,29 +124,65 @@ impl<'a> Context<'a> {
         ProcessMessage { shard: self.session.index, id }
     }
 
+    /// See [`RecentKeys::add`](crate::shared::recent_keys::RecentKeys::add).
+    fn make_recent(&mut self, entry: &Entry) -> Option<&mut RecentKey> {
+        // A call can outlive its shard.
+        if !self.lease().is_owned() {
+            return None;
+        }
+        self.consumer.recent_keys.add(self.session.id.shard, entry, &self.consumer.scheduler, self.now)
+    }
+
+    /// Notes for the reports that a new message was read.
+    pub(super) fn note_read(&mut self, entry: &Entry) {
+        self.session.first_read.get_or_insert(entry.position);
+        self.make_recent(entry);
+    }
+
     /// Notes for the reports that a message was handled.
     pub(crate) fn note_success(&mut self, entry: &Entry) {
-        self.consumer.successes += 1;
         self.session.failed_keys.add_success(entry);
+        if let Some(key) = self.make_recent(entry) {
+            key.dead_lettered_at = None;
+        }
     }
 
     /// Notes for the reports that a message has failed. `is_first` says that it has not done so before.
     pub(crate) fn note_failure(&mut self, entry: &Entry, is_first: bool) {
-        self.session.failed_keys.add_failure(entry, is_first, self.consumer.successes, self.now);
+        if self.session.failed_keys.add_failure(entry) && is_first {
+            self.make_recent(entry);
+        }
     }
 
-    /// See [`FailedKeys::add_batch_failure`].
-    pub(crate) fn note_batch_failure(&mut self, entry: &Entry, may_join: bool) -> bool {
-        self.session.failed_keys.add_batch_failure(entry, may_join, self.consumer.successes, self.now)
+    /// Notes for the reports and the log that the declines of a message have begun to harm its key.
+    pub(super) fn note_lasting_decline(&mut self, entry: Arc<Entry>) {
+        // A claimed message may have been declined for days, which Redis does not record.
+        if self.session.first_read.is_some_and(|first| entry.position >= first) {
+            self.make_recent(&entry);
+        }
+        self.report(Notice::KeepsDeclining(entry));
+    }
+
+    /// Notes for the reports that a message was given up after its failures.
+    pub(super) fn note_dead_letter(&mut self, entry: &Entry) {
+        if let Some(key) = self.consumer.recent_keys.get_mut(self.session.id.shard, entry) {
+            key.dead_lettered_at = Some(self.now);
+        }
+    }
+
+    /// Notes for the reports that an operator has dealt with a key, so that its dead letters no longer count.
+    pub(super) fn note_skip(&mut self, entry: &Entry) {
+        if let Some(key) = self.consumer.recent_keys.get_mut(self.session.id.shard, entry) {
+            key.dead_lettered_at = None;
+        }
     }
 
     /// Returns a report that has no keys.
     pub(super) fn empty_report(&self, coverage: Coverage) -> ShardReport {
-        let streak = self.session.failed_keys.streak(self.consumer.successes, self.now);
         ShardReport {
             member_id: self.settings().member_id.clone(),
             instance_id: self.consumer.instance_id.clone(),
-            failure_streak: streak.count() as u64,
+            harmed: self.consumer.recent_keys.harmed_in(self.session.id.shard),
             key_list: Some(coverage),
             are_keys_routed: self.settings().key_field.is_none() && !self.session.has_unrouted_message,
             ..ShardReport::default()

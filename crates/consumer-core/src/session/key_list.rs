@@ -226,7 +226,6 @@ mod tests {
             error: Some("e".repeat(440)),
             failing_ms: None,
             due_at: None,
-            is_in_streak: false,
         };
         KeyPage { keys: (0..10).map(row).collect(), is_cut_short: false }
     }

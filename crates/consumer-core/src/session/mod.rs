@@ -501,6 +501,7 @@ impl Tasks {
         self.reporter.abort(context);
         self.skipper.abort(context);
         self.skipper.forget_ended(context, &[]);
+        context.consumer.recent_keys.forget_shard(context.session.id.shard);
         context.consumer.scheduler.close_shard(context.session.id.shard);
         context.actions.push(Action::StopWatching(context.session.id));
         if context.lease().phase == Phase::Revoked {

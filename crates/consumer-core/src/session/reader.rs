@@ -596,6 +596,7 @@ impl Reader {
         }
         // The process may not live until the next regular report.
         if slots.iter().any(Slot::is_prime_suspect) {
+            context.consumer.recent_keys.make_count_due();
             context.session.report_at = context.now;
         }
         self.accept(context, slots, source);
@@ -646,6 +647,7 @@ impl Reader {
                 self.claim_ended(context, remaining);
             }
             Source::New { has_unread } => {
+                slots.iter().for_each(|slot| context.note_read(&slot.entry));
                 context.update_shard(|shard| shard.finish_read(slots, has_unread));
                 if !has_unread && context.now < self.sweep.due_at {
                     self.finish_work(context);

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use rsc_protocol::key_list::{Coverage, page_of};
+use rsc_protocol::key_list::Coverage;
 use rsc_protocol::key_requests::KeyRequest;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::pending::ShardReport;
@@ -21,7 +21,7 @@ use crate::interface::notice::Work;
 use crate::interface::request::{Answer, OwnerStep, Reply, Request};
 use crate::model::ids::Task;
 use crate::model::lease::Phase;
-use crate::schedule::{PageChange, QueueId};
+use crate::schedule::QueueId;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// An unchanged report and key list are stored again after this many intervals, in case Redis has lost them.
@@ -37,8 +37,6 @@ pub(super) struct Reporter {
     rounds: usize,
     /// The first blocked message that the next round looks up, besides the oldest ones.
     next_lookup: EntryId,
-    /// The keys of the failure streak that the key list marks.
-    marked_streak: Vec<Option<u32>>,
     /// Whether the key list has kept rows of messages that the session had not claimed yet.
     has_unclaimed_rows: bool,
     /// The oldest message that was waiting for its turn in the previous round. Reporting only one that has
@@ -214,24 +212,9 @@ impl Reporter {
         if std::mem::replace(&mut self.has_unclaimed_rows, last_claimed.is_some()) {
             key_list.recheck_stored();
         }
-        // The shard's next owner finds the streak in the list.
-        let streak: Vec<_> =
-            context.session.failed_keys.streak(context.consumer.successes, context.now).collect();
-        if streak != self.marked_streak {
-            let keys = streak.iter().chain(&self.marked_streak);
-            key_list.note_changes(keys.map(|hash| (page_of(*hash), PageChange::State)));
-            self.marked_streak = streak;
-        }
-
         let clock_origin = key_list.steady_clock_origin(context.consumer.membership.clock_origin);
         let buffer = &context.consumer.scheduler.shard(context.session.id.shard).buffer;
-        key_list.plan_update(last_claimed, |number| {
-            let mut page = buffer.key_page(number, clock_origin);
-            for row in &mut page.keys {
-                row.is_in_streak = self.marked_streak.contains(&row.hash);
-            }
-            page
-        })
+        key_list.plan_update(last_claimed, |number| buffer.key_page(number, clock_origin))
     }
 
     /// Returns the blocked and the busiest keys, and why the other messages wait.
@@ -239,15 +222,19 @@ impl Reporter {
         let shard = context.shard();
         let summary = shard.buffer.summary(context.now);
         let has_waited = std::mem::replace(&mut self.last_queued, summary.queued_id) == summary.queued_id;
-        // Redis shows only the shard's oldest message, which says nothing about those behind a blocked one.
-        let is_behind_blocked_key = summary.blocked_keys > 0 || summary.blocked.is_some();
-        let queued_id = summary.queued_id.filter(|_| has_waited || is_behind_blocked_key);
+        // Redis shows only the shard's oldest message, which says nothing about the other keys if its own is
+        // blocked or catching up.
+        let has_key_set_aside =
+            summary.blocked_keys > 0 || summary.blocked.is_some() || summary.catching_up_id.is_some();
+        let queued_id = summary.queued_id.filter(|_| has_waited || has_key_set_aside);
         let handlers_taken =
             context.consumer.saturation.report(context.settings().stalled_after, context.now);
         ShardReport {
             blocked_keys: summary.blocked_keys,
             failing: summary.failing,
             blocked: summary.blocked,
+            keeps_declining: summary.keeps_declining,
+            catching_up_id: summary.catching_up_id,
             handlers_taken: handlers_taken.filter(|_| shard.has_unfinished()),
             has_idle_handlers: (!summary.keys.is_empty() || queued_id.is_some())
                 && context.consumer.idle_handlers > 0,
@@ -263,10 +250,12 @@ impl Reporter {
 fn refresh_index(context: &mut Context<'_>) {
     let has_failed = |hash| context.session.failed_keys.contains(hash);
     let now = context.now;
+    let clock_origin = context.consumer.membership.clock_origin;
+    context.consumer.recent_keys.count_if_due(&context.consumer.scheduler, now);
     context
         .consumer
         .scheduler
-        .update(context.session.id.shard, |shard| shard.buffer.refresh_index(now, has_failed));
+        .update(context.session.id.shard, |shard| shard.buffer.refresh_index(now, clock_origin, has_failed));
 }
 
 /// Returns the report of a shard that needs no more rounds until it has messages.

@@ -253,6 +253,7 @@ impl Skipper {
     fn finish(&mut self, context: &mut Context<'_>, entries: &[Arc<Entry>]) {
         self.pace().backoff.reset();
         context.update_shard(|shard| shard.finish_skipped(entries));
+        entries.iter().for_each(|entry| context.note_skip(entry));
         let Source::Backlog(request) = &self.source else {
             return entries.iter().for_each(|entry| context.report(Notice::Skipped(entry.position)));
         };

@@ -56,7 +56,6 @@ impl Takeover {
                 Ok(Some(Takeover::ReadingKeyList))
             }
             (Takeover::ReadingKeyList, Ok(Reply::KeyList(pages))) => {
-                context.session.failed_keys.inherit_streak(&pages, context.consumer.successes);
                 let with_backlog = pages.values().flat_map(|page| &page.keys).filter(|row| row.waiting > 1);
                 context.update_shard(|shard| {
                     shard.buffer.inherit_backlogs(with_backlog.filter_map(|row| row.hash))

@@ -11,6 +11,7 @@ use super::budget::{Budget, Demand};
 use super::idle::IdleChecks;
 use super::overdraft::Overdraft;
 use super::process::Process;
+use super::recent_keys::RecentKeys;
 use super::saturation::Saturation;
 use crate::interface::action::Action;
 use crate::model::ids::{ConsumerId, SessionId};
@@ -38,8 +39,7 @@ pub(crate) struct Shared {
     /// The handlers that wait for messages.
     pub(crate) idle_handlers: usize,
     pub(crate) saturation: Saturation,
-    /// The number of messages that the application has handled.
-    pub(crate) successes: u64,
+    pub(crate) recent_keys: RecentKeys,
     pub(crate) stopping_since: Option<Duration>,
     /// Whether the consumer stops because the application has asked for that, and not because it has crashed.
     pub(crate) is_stop_requested: bool,
@@ -72,7 +72,7 @@ impl Shared {
             sent_requests: 0,
             idle_handlers: 0,
             saturation: Saturation::default(),
-            successes: 0,
+            recent_keys: RecentKeys::default(),
             stopping_since: None,
             is_stop_requested: false,
             terminated_at: None,

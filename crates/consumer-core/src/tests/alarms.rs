@@ -1,10 +1,8 @@
 //! Tests a shard's report of outages, taken handlers and blocked messages.
 
-use rsc_protocol::pending::{BlockedMessages, OUTAGE_KEYS};
+use rsc_protocol::pending::{BlockedMessages, HarmedKeys};
 
 use super::*;
-
-const FULL_STREAK: u64 = OUTAGE_KEYS as u64;
 
 fn id(number: u64) -> EntryId {
     EntryId { milliseconds: number, sequence: 0 }
@@ -21,36 +19,6 @@ impl World {
         let ticket = self.take(consumer, CallKind::Pull).unwrap();
         self.end(consumer, ticket, outcome);
     }
-
-    /// Lets the next batch of up to `messages` fail, or time out, and returns its size.
-    fn fail_batch(&mut self, consumer: usize, messages: usize, times_out: bool) -> usize {
-        let limits = BatchLimits { messages, per_key: 1 };
-        let mut actions =
-            self.handle(consumer, Event::HandlerFree { limits, kind: CallKind::Handler, has_waited: false });
-        if let Some(call) = prepared(&actions) {
-            actions = self.handle(consumer, Event::HandlerReady(call));
-        }
-        let tickets: Vec<Ticket> = actions.chunks(1).filter_map(ticket).collect();
-        if times_out {
-            self.wait(consumer, TIMEOUT);
-            self.handle(consumer, Event::CancellationDelivered(tickets[0].call));
-        }
-        let outcome = Outcome::Failed { error: "failed".into(), kind: FailureKind::Error };
-        self.handle(consumer, Event::CallEnded { messages: &tickets, outcome: &outcome });
-        tickets.len()
-    }
-
-    /// Starts a consumer that takes over the shard of `former`, in which the first messages have failed once.
-    fn take_over(&mut self, former: usize, keys: &str, failed: u64) -> usize {
-        let fixture = &self.consumers[&former];
-        let pending = |number| {
-            let consumer = format!("former{}", fixture.stored[&number]);
-            PendingEntry { id: id(number), consumer, idle: 0, count: 1 }
-        };
-        self.pending = (1..=failed).map(pending).collect();
-        self.key_list = fixture.key_list.clone();
-        self.start(keys)
-    }
 }
 
 fn count_taken_lines(actions: &[Action]) -> usize {
@@ -60,46 +28,46 @@ fn count_taken_lines(actions: &[Action]) -> usize {
 }
 
 #[test]
-fn streak_lasts_until_a_success_and_retries_do_not_start_another() {
+fn failing_key_is_harmed_after_thirty_seconds_and_until_it_succeeds() {
     let mut world = World::default();
-    let consumer = world.start("abcdefg");
-    (0..6).for_each(|_| world.fail(consumer));
-    let healthy = world.take(consumer, CallKind::Pull).unwrap();
-    assert_eq!(world.settled_report(consumer).failure_streak, FULL_STREAK);
-
-    world.end(consumer, healthy, &Outcome::Handled);
-    (0..6).for_each(|_| world.fail(consumer));
-    let report = world.settled_report(consumer);
-    assert_eq!((report.failure_streak, report.failing.unwrap().count), (0, 6));
-}
-
-#[test]
-fn next_owner_continues_the_streak_but_does_not_start_one_with_old_failures() {
-    for (has_success, expected) in [(false, FULL_STREAK), (true, 0)] {
-        let mut world = World::default();
-        let former = world.start("abcdefg");
-        (0..6).for_each(|_| world.fail(former));
-        if has_success {
-            world.end_next(former, &Outcome::Handled);
-        }
-        world.settled_report(former);
-
-        let next = world.take_over(former, "abcdef", 6);
-        world.wait(next, SECOND);
-        (0..6).for_each(|_| world.fail(next));
-        assert_eq!(world.settled_report(next).failure_streak, expected);
-    }
-}
-
-#[test]
-fn key_begins_to_fail_only_once_although_its_messages_are_dead_lettered() {
-    let mut world = World { max_deliveries: Some(1), ..World::default() };
-    let consumer = world.start("abcabd");
-    world.fail(consumer);
+    let consumer = world.start("ab");
     world.fail(consumer);
     world.end_next(consumer, &Outcome::Handled);
-    (0..3).for_each(|_| world.fail(consumer));
-    assert_eq!(world.settled_report(consumer).failure_streak, 1);
+    world.wait(consumer, 25 * SECOND);
+    assert_eq!(world.settled_report(consumer).harmed, None);
+    let expected = HarmedKeys { failing: 1, out_of: 2, ..HarmedKeys::default() };
+    assert_eq!(world.settled_report(consumer).harmed, Some(expected));
+    world.end_next(consumer, &Outcome::Handled);
+    assert_eq!(world.settled_report(consumer).harmed, None);
+}
+
+#[test]
+fn dead_letter_harms_its_key_until_a_success_or_for_fifteen_minutes() {
+    let mut world = World { max_deliveries: Some(1), ..World::default() };
+    let consumer = world.start("aba");
+    (0..2).for_each(|_| world.fail(consumer));
+    world.end_next(consumer, &Outcome::Handled);
+    world.wait(consumer, 890 * SECOND);
+    let expected = HarmedKeys { dead_lettered: 1, out_of: 2, ..HarmedKeys::default() };
+    assert_eq!(world.settled_report(consumer).harmed, Some(expected));
+    world.wait(consumer, 10 * SECOND);
+    assert_eq!(world.settled_report(consumer).harmed, None);
+}
+
+#[test]
+fn lasting_decline_is_logged_once() {
+    let mut world = World::default();
+    let consumer = world.start("a");
+    let decline = |_| {
+        let messages = &[world.take(consumer, CallKind::Pull).unwrap()];
+        let outcome = &Outcome::Declined(19 * SECOND);
+        let actions = world.handle(consumer, Event::CallEnded { messages, outcome });
+        world.wait(consumer, 20 * SECOND);
+        actions
+            .iter()
+            .any(|action| matches!(action, Action::Report { notice: Notice::KeepsDeclining(_), .. }))
+    };
+    assert_eq!(Vec::from_iter((0..4).map(decline)), [false, false, true, false]);
 }
 
 #[test]
@@ -142,53 +110,6 @@ fn busy_handlers_are_not_reported_and_usual_jobs_are_not_stuck() {
             world.end(consumer, ticket, &Outcome::Handled);
         }
         assert_eq!(stuck, expected);
-    }
-}
-
-#[test]
-fn success_in_another_shard_ends_the_streak_of_an_idle_one() {
-    let mut world = World { max_deliveries: Some(1), ..World::default() };
-    let consumer = world.start("abcde");
-    (0..5).for_each(|_| world.fail(consumer));
-    world.wait(consumer, 300 * SECOND);
-    let streaks = |world: &World| -> Vec<u64> {
-        let reports = world.consumers[&consumer].reports.values();
-        reports.map(|report| ShardReport::decode(report.as_bytes()).unwrap().failure_streak).collect()
-    };
-    assert_eq!(streaks(&world), [FULL_STREAK]);
-
-    world.consumers.get_mut(&consumer).unwrap().read = 4;
-    let shard = AssignedShard { shard_index: 1, fencing_token: None };
-    world.handle(consumer, Event::ShardAssigned { shard, watermarks: &Watermarks::default() });
-    world.end_next(consumer, &Outcome::Handled);
-    world.wait(consumer, 2 * SECOND);
-    assert!(streaks(&world).iter().all(|streak| *streak == 0));
-}
-
-#[test]
-fn failed_batches_of_new_keys_are_an_outage() {
-    for times_out in [false, true] {
-        let mut world = World::default();
-        let consumer = world.start(&String::from_iter(('a'..='z').chain('A'..='Z')));
-        // The halves of the batches get turns too, but have no call of a single message yet.
-        let mut full_batches = 0;
-        while full_batches < OUTAGE_KEYS {
-            let size = world.fail_batch(consumer, 8, times_out);
-            assert!(size > 1);
-            full_batches += usize::from(size == 8);
-        }
-        assert_eq!(world.settled_report(consumer).failure_streak, FULL_STREAK);
-    }
-}
-
-#[test]
-fn halves_of_a_failed_batch_do_not_count_again() {
-    for times_out in [false, true] {
-        let mut world = World::default();
-        let consumer = world.start(&String::from_iter(('a'..='z').chain('A'..='F')));
-        assert_eq!(world.fail_batch(consumer, 32, times_out), 32);
-        (0..4).for_each(|_| assert!(world.fail_batch(consumer, 32, times_out) > 1));
-        assert_eq!(world.settled_report(consumer).failure_streak, 1);
     }
 }
 

@@ -277,6 +277,7 @@ fn is_idle(sample: &Sample) -> bool {
         && sample.notices.is_empty()
         // The report of an outage follows its dead letters, and changes no counter.
         && !sample.has_new_dead_letters()
+        && sample.harm.percent == 0
         && !sample.group.is_in_transition()
         && sample.changed_at != Some(sample.at)
 }

@@ -79,6 +79,7 @@ impl Sampler {
             dead_letters: sample.and_then(|sample| sample.dead_letters),
             dead_letter_rate: sample.and_then(|sample| sample.rates.dead_letter()),
             blocked_messages: sample.map_or(0, |sample| sample.blocked_messages),
+            harmed_keys_percent: sample.map_or(0, |sample| sample.harm.percent),
             oldest_unpaused_age_ms: sample.map_or(0, |sample| sample.oldest_unpaused_age_ms),
             waiting_for: sample.map(|sample| sample.wait.blocking.clone()).unwrap_or_default(),
             waiting_ms: sample.map_or(0, |sample| millis(sample.at - sample.waiting_since).unsigned_abs()),

@@ -11,7 +11,7 @@ use rsc_protocol::problems::{Action, NextStep, Problem, ProblemKind, Severity, s
 use rsc_protocol::{format_duration, pluralize};
 
 use crate::sample::Sample;
-use crate::sample::reports::{Job, queue_age};
+use crate::sample::reports::{Job, age_of, queue_age};
 use crate::sample::shard::{Head, ShardState};
 use crate::sample::stalls::stall_of;
 
@@ -20,7 +20,7 @@ use crate::sample::stalls::stall_of;
 enum Cause {
     /// Messages wait for a handler, or to be read.
     Load,
-    /// An earlier cause has ended, or the lag will soon be gone.
+    /// An earlier cause has ended, the lag will soon be gone, or a key's backlog shrinks.
     CatchingUp,
     /// Handlers are idle, but a key's messages run one at a time.
     BusyKey,
@@ -100,6 +100,10 @@ fn delays_of<'s>(
     }
     if head_age > timeout && sample.wait.delayed.contains(index) && !waits_for_blocked_keys(sample) {
         add(Cause::KeyOrder, head_age, None);
+    }
+    let catching_up_id = activity.and_then(|activity| activity.catching_up_id);
+    if let Some(age) = catching_up_id.map(|id| age_of(sample, id)).filter(|age| *age > timeout) {
+        add(Cause::CatchingUp, age, None);
     }
     // All messages of a blocked shard wait for its first one, so the causes above are theirs too.
     let is_held_up = activity.is_some_and(|activity| {

@@ -9,7 +9,7 @@ use rsc_protocol::pending::ShardReport;
 use rsc_protocol::problems::{Action, Problem, ProblemKind, Severity, sentence};
 use rsc_protocol::{GroupKey, ShardSet, format_duration, pluralize};
 
-use super::{delays, handlers, shards};
+use super::{delays, failing, handlers, shards};
 use crate::sample::Sample;
 
 /// Completes a sample with the `reports` of the shards' owners, and with its problems.
@@ -23,6 +23,7 @@ pub(crate) fn add_to_sample(
     sample.add_reports(previous, key, reports, settings);
     let mut found = shards::find(key, sample, settings.stall_timeout);
     found.extend(handlers::find(sample));
+    found.extend(failing::declining(sample));
     // Only the end of an error starts a recovery. While it lasts, other shards may well be overloaded.
     let has_ended =
         |error: &Problem| !found.iter().any(|problem| problem.is_error() && problem.kind == error.kind);

@@ -189,7 +189,6 @@ fn untried(id: EntryId, waiting: u64) -> ListedKey {
         error: None,
         failing_ms: None,
         due_at: None,
-        is_in_streak: false,
     }
 }
 

@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 
 use rsc_actors::LagSettings;
 use rsc_group_core::ShardSet;
-use rsc_protocol::pending::{EARLIER_ERROR, OUTAGE_KEYS, ShardReport};
+use rsc_protocol::pending::{EARLIER_ERROR, ShardReport};
 use tokio::time::Instant;
 
 use super::Sample;
+use super::harm::HarmedShare;
 use super::reports::is_failing;
 use crate::data::selection::{ErrorCounts, pattern};
 
@@ -29,8 +30,8 @@ pub(crate) enum Harm {
     None,
     /// They wait for the failing keys of these shards.
     Blocking(ShardSet),
-    /// They begin to fail too, in these members.
-    Outage(Vec<String>),
+    /// A large share of them fail too.
+    Outage(HarmedShare),
 }
 
 impl Failures {
@@ -51,8 +52,8 @@ impl Failures {
         });
         let is_lasting = failing()
             .any(|(_, failing)| had_taken_handlers || sample.at - failing.since >= settings.sample_interval);
-        let members_in_outage = members_in_outage(sample);
-        if !is_lasting && members_in_outage.is_empty() {
+        let outage = sample.harm.outage.as_ref().filter(|outage| !outage.is_mostly_declined());
+        if !is_lasting && outage.is_none() {
             return None;
         }
         let known = previous.and_then(|previous| previous.failures.as_ref());
@@ -62,11 +63,10 @@ impl Failures {
         let first_seen = if previous.is_some() { sample.at } else { first_failure };
         let blocking_since = known.and_then(|known| known.blocking_since).unwrap_or(first_seen);
         let blocking_since = (!blocking.is_empty()).then_some(blocking_since);
-        let harm = if !members_in_outage.is_empty() {
+        let harm = if let Some(outage) = outage {
             // Their keys do not count as failing if each failure is dead-lettered at once.
-            let with_streak = sample.activity.iter().filter(|(_, activity)| activity.failure_streak > 0);
-            shards.extend(with_streak.map(|(shard, _)| *shard));
-            Harm::Outage(members_in_outage)
+            shards.extend(outage.shards.iter());
+            Harm::Outage(outage.clone())
         } else if blocking_since.is_some_and(|since| sample.at - since >= settings.stall_timeout) {
             Harm::Blocking(blocking)
         } else {
@@ -81,21 +81,6 @@ impl Failures {
             harm,
         })
     }
-}
-
-/// Returns the members in which key after key has begun to fail, with no success between.
-///
-/// One broken member is enough. If most members have a streak, theirs count together, because a group with
-/// few keys gives each member only some of them.
-fn members_in_outage(sample: &Sample) -> Vec<String> {
-    let mut streaks: BTreeMap<&str, u64> = BTreeMap::new();
-    for activity in sample.activity.values().filter(|activity| activity.failure_streak > 0) {
-        *streaks.entry(&activity.member_id).or_default() += activity.failure_streak;
-    }
-    let is_outage = |keys: u64| keys >= OUTAGE_KEYS as u64;
-    let is_group_wide = is_outage(streaks.values().sum()) && streaks.len() > sample.group.owner_count() / 2;
-    let members = streaks.into_iter().filter(|(_, keys)| is_group_wide || is_outage(*keys));
-    members.map(|(member, _)| member.to_owned()).collect()
 }
 
 /// Returns an error with the most frequent pattern among the listed keys of `shards`. The pattern itself

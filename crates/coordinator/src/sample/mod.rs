@@ -1,11 +1,12 @@
 //! Compares consecutive readings of a group's shards (protocol: "Lag and message flow"). Performs no I/O.
 //!
 //! `shard` tracks the progress in one shard. `ordering` adds the wait for key order, `drains` that of a
-//! scale-in, `reports` and `retained` what the handlers are doing, and `rates` the throughput. `stalls` and
-//! `failures` find the shards and keys that make no progress.
+//! scale-in, `reports` and `retained` what the handlers are doing, and `rates` the throughput. `stalls`,
+//! `failures` and `harm` find the shards and keys that make no progress.
 
 pub(crate) mod drains;
 pub(crate) mod failures;
+pub(crate) mod harm;
 pub(crate) mod ordering;
 pub(crate) mod rates;
 pub(crate) mod reports;
@@ -15,7 +16,7 @@ pub(crate) mod stalls;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -33,6 +34,7 @@ use tokio::time::Instant;
 
 use self::drains::{StalledDrain, Unmanaged};
 use self::failures::Failures;
+use self::harm::GroupHarm;
 use self::ordering::Wait;
 use self::rates::{Interval, Rates};
 use self::reports::Activity;
@@ -66,6 +68,7 @@ pub(crate) struct Sample {
     pub(crate) retained: RetainedJobs,
     /// The reported activity of each shard that was examined.
     pub(crate) activity: BTreeMap<u32, Activity>,
+    pub(crate) harm: GroupHarm,
     pub(crate) failures: Option<Failures>,
     /// When a sample last showed an outage of Redis, the end of an error, or other owners.
     pub(crate) disrupted_at: Option<Instant>,
@@ -171,11 +174,6 @@ impl SampledGroup {
         self.owners.get(&shard).map(AsRef::as_ref)
     }
 
-    /// Returns the number of members that own a shard.
-    pub(crate) fn owner_count(&self) -> usize {
-        self.owners.values().collect::<BTreeSet<_>>().len()
-    }
-
     /// Returns whether the shard's current owner wrote `report`.
     pub(crate) fn is_from_owner(&self, shard: u32, report: &ShardReport) -> bool {
         self.owner(shard)
@@ -263,6 +261,7 @@ impl Sample {
             blocked_messages: 0,
             retained: RetainedJobs::default(),
             activity: BTreeMap::new(),
+            harm: GroupHarm::default(),
             failures: None,
             disrupted_at,
             seeking_since,
@@ -324,6 +323,7 @@ impl Sample {
         self.oldest_unpaused_age_ms = millis(longest_wait.unwrap_or_default()).unsigned_abs();
         let blocked = self.activity.values().map(|activity| activity.blocked_messages);
         self.blocked_messages = blocked.fold(0, u64::saturating_add).min(self.total.lag);
+        self.harm = GroupHarm::of(self);
         self.failures = Failures::find(self, previous, reports, settings);
         self.drains = drains::find(key, self, previous, settings.stall_timeout);
     }

@@ -11,7 +11,7 @@ use rsc_protocol::format_duration;
 use rsc_protocol::key_list::Coverage;
 use rsc_protocol::lag::Backlog;
 use rsc_protocol::monitoring::{EntryId, FieldText};
-use rsc_protocol::pending::{KeyReport, KeyState, OUTAGE_KEYS, ShardReport, TakenHandlers};
+use rsc_protocol::pending::{HarmedKeys, KeyReport, KeyState, ShardReport, TakenHandlers};
 use tokio::time::Instant;
 
 use super::Sample;
@@ -30,7 +30,11 @@ pub(crate) struct Activity {
     /// The call that has been running for the longest time, of those whose message has not failed.
     pub(crate) job: Option<Job>,
     pub(crate) failing: Option<Failing>,
-    pub(crate) failure_streak: u64,
+    pub(crate) harmed: Option<HarmedKeys>,
+    /// Whether the handler keeps declining the shard's oldest blocked message.
+    pub(crate) keeps_declining: bool,
+    /// The oldest message of the keys whose backlogs shrink.
+    pub(crate) catching_up_id: Option<EntryId>,
     pub(crate) handlers_taken: Option<TakenHandlers>,
     /// The state of the shard's oldest message, if the report has it. A running retry counts as failing.
     pub(crate) head_state: Option<KeyState>,
@@ -88,7 +92,7 @@ impl Activity {
         let of_member = Activity {
             member_id: report.member_id.clone(),
             instance_id: report.instance_id.clone(),
-            failure_streak: report.failure_streak.min(OUTAGE_KEYS as u64),
+            harmed: report.harmed,
             ..Activity::default()
         };
         let head_id = state.head.as_ref().and_then(|head| head.pending_id);
@@ -117,12 +121,15 @@ impl Activity {
             Some(blocked) => blocked.count.min(backlog.pending),
             None => 0,
         };
+        let is_head_queued = [report.queued_id, report.catching_up_id].contains(&Some(head_id));
         let longest = report.keys.iter().max_by_key(|row| row.queue_length);
         Activity {
             job: jobs.min_by_key(|job| job.since),
             failing,
+            keeps_declining: report.keeps_declining,
+            catching_up_id: report.catching_up_id.map(|id| id.max(head_id)),
             handlers_taken: report.handlers_taken,
-            head_state: listed_state.or((report.queued_id == Some(head_id)).then_some(KeyState::Busy)),
+            head_state: listed_state.or(is_head_queued.then_some(KeyState::Busy)),
             blocked_messages,
             is_head_blocked: report.blocked.is_some_and(|blocked| blocked.oldest_id == head_id)
                 || matches!(listed_state, Some(KeyState::Failing | KeyState::Delayed | KeyState::Held)),
@@ -155,7 +162,8 @@ impl Activity {
             member_id: self.member_id.clone(),
             kept_from: Some(kept_from),
             failing: self.failing.filter(|_| has_pending),
-            failure_streak: self.failure_streak,
+            harmed: self.harmed,
+            keeps_declining: self.keeps_declining && has_pending,
             blocked_messages: self.blocked_messages.min(backlog.lag),
             is_head_blocked: self.is_head_blocked && has_pending,
             is_shard_blocked: self.is_shard_blocked,
@@ -165,7 +173,7 @@ impl Activity {
     }
 
     fn has_troubled_keys(&self) -> bool {
-        self.failing.is_some() || self.blocked_messages > 0 || self.failure_streak > 0
+        self.failing.is_some() || self.blocked_messages > 0 || self.harmed.is_some()
     }
 
     /// Returns whether the shard's current owner has said why the oldest message waits.
@@ -176,7 +184,9 @@ impl Activity {
 
     /// Returns whether the report shows that its owner has work, and no handler for more.
     fn shows_busy_owner(&self) -> bool {
-        let has_work = self.job.is_some() || self.queued_id.is_some() || self.handlers_taken.is_some();
+        let has_work = self.job.is_some()
+            || self.queued_id.or(self.catching_up_id).is_some()
+            || self.handlers_taken.is_some();
         self.kept_from.is_none() && has_work && !self.has_idle_handlers
     }
 
@@ -316,22 +326,26 @@ fn needs_earlier_facts(report: Option<&ShardReport>, known: &Activity) -> bool {
 
 /// Returns the age of a shard's oldest message that waits for a handler, or to be read.
 ///
-/// That leaves out the keys that are blocked or in a long call, as far as the owner reports them.
+/// That leaves out the keys that are blocked, catching up or in a long call, as far as the owner reports them.
 pub(crate) fn queue_age(sample: &Sample, shard: u32, state: &ShardState) -> Duration {
     let Some((head, backlog)) = state.head.as_deref().zip(state.backlog) else { return Duration::ZERO };
     let activity = sample.activity.get(&shard);
     let is_head_set_aside = sample.retained.has_head_of(shard, state)
         || activity.is_some_and(|activity| {
             let is_in_call = activity.head_state.is_some_and(KeyState::is_in_handler);
-            (activity.is_head_blocked || is_in_call) && !activity.is_shard_blocked
+            let is_catching_up = activity.catching_up_id.is_some();
+            (activity.is_head_blocked || is_in_call || is_catching_up) && !activity.is_shard_blocked
         });
     if !is_head_set_aside {
         return Duration::from_millis(backlog.oldest_unacked_age_ms);
     }
     let oldest = activity.and_then(|activity| activity.queued_id).or(head.next_id);
-    let age_ms =
-        oldest.zip(sample.redis_time).map(|(id, now)| unix_millis(now).saturating_sub(id.milliseconds));
-    Duration::from_millis(age_ms.unwrap_or(0))
+    oldest.map_or(Duration::ZERO, |id| age_of(sample, id))
+}
+
+/// Returns the time from a message's publication until the sample.
+pub(crate) fn age_of(sample: &Sample, id: EntryId) -> Duration {
+    Duration::from_millis(sample.redis_time.map_or(0, |now| unix_millis(now).saturating_sub(id.milliseconds)))
 }
 
 /// Returns the longest wait in a shard that is not due to a blocked key or a retained job.

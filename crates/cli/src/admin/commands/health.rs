@@ -93,6 +93,8 @@ fn describe(readiness: &str, report: &Report) -> Vec<String> {
         lines.push(escaped(&format!("error: {name}: UNAVAILABLE: {message}")));
     }
     lines.extend(problems::describe_nodes(&health.memory_problems));
-    lines.extend(problems::describe_groups(&problems::without_nodes(health.degraded_groups.clone())));
+    for groups in [&health.degraded_groups, &health.group_warnings] {
+        lines.extend(problems::describe_groups(&problems::without_nodes(groups.clone())));
+    }
     lines
 }

@@ -74,6 +74,9 @@ fn log_notice(context: &Context, shard: &str, notice: Notice) {
         Notice::PutBack { entry, reason } => {
             log!(debug, group, shard, id = entry.id, %reason, "message not handled; it stays pending");
         }
+        Notice::KeepsDeclining(entry) => {
+            failure_log::log(context, Event::LastingDecline, &Line::new(shard, &entry, ""));
+        }
         Notice::Failed(attempt) => log_failed_attempt(context, shard, &attempt),
         Notice::DeadLettered(entry) => {
             metrics.dead_letter();

@@ -108,9 +108,11 @@ fn check_queue(buffer: &Buffer, queue: &KeyQueue) {
 /// Checks that refreshing the changed keys gives the same reports as an index of all keys that is built from nothing.
 pub(in crate::schedule) fn check_index(buffer: &mut Buffer, now: Duration) {
     let describe = |buffer: &mut Buffer| {
-        buffer.refresh_index(now, |_| false);
+        buffer.refresh_index(now, Duration::ZERO, |_| false);
         let summary = buffer.summary(now);
-        (summary.blocked_keys, summary.failing, summary.blocked, summary.queued_id, summary.keys)
+        // Whether a key is catching up is decided when it changes, so a later look can differ.
+        let oldest_unblocked = summary.queued_id.into_iter().chain(summary.catching_up_id).min();
+        (summary.blocked_keys, summary.failing, summary.blocked, oldest_unblocked, summary.keys)
     };
     let refreshed = describe(buffer);
     let index = std::mem::take(&mut buffer.index);

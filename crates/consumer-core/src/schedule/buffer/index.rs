@@ -25,7 +25,7 @@ pub(super) enum RowId {
     FirstArrival,
 }
 
-/// The facts that the reports have on a key, apart from its texts. No value changes with time alone.
+/// The facts that the reports have on a key, apart from its texts. Time alone does not update them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Row {
     /// The key's first unfinished message.
@@ -51,6 +51,8 @@ pub(super) enum Counted {
     Blocked(u64),
     /// They wait only for their turn, or for a short call.
     Queued,
+    /// They wait only for each other, and their number falls.
+    CatchingUp,
     /// Only the row itself does, as for a long call.
     Neither,
 }
@@ -117,6 +119,7 @@ pub(super) struct KeyIndex {
     queued: Sorted<EntryId>,
     /// The keys that are not listed because they only wait for their turn.
     unlisted: Sorted<EntryId>,
+    catching_up: Sorted<EntryId>,
     /// By whether the failing time runs, and then the longest first.
     failing: Sorted<(bool, Reverse<i64>)>,
     blocked_keys: u64,
@@ -148,6 +151,7 @@ impl KeyIndex {
         self.queued.update(&change, |row| (row.counts_as == Counted::Queued).then_some(row.id));
         self.unlisted
             .update(&change, |row| (!row.is_listed && row.state == KeyState::Busy).then_some(row.id));
+        self.catching_up.update(&change, |row| (row.counts_as == Counted::CatchingUp).then_some(row.id));
         self.failing.update(&change, |row| {
             row.failing_time.map(|time| (time.is_running(), Reverse(time.nanos_at_zero())))
         });
@@ -229,6 +233,10 @@ impl KeyIndex {
         self.unlisted.starting_at(EntryId::MIN)
     }
 
+    pub(super) fn oldest_catching_up(&self) -> Option<EntryId> {
+        self.catching_up.first_value()
+    }
+
     pub(super) fn failing_keys(&self, now: Duration) -> Option<FailingKeys> {
         let longest_of = |is_running| {
             let (_, row_id) = self.failing.starting_at((is_running, Reverse(i64::MAX))).next()?;
@@ -248,7 +256,7 @@ impl Row {
     fn blocked_messages(&self) -> u64 {
         match self.counts_as {
             Counted::Blocked(messages) => messages,
-            Counted::Queued | Counted::Neither => 0,
+            Counted::Queued | Counted::CatchingUp | Counted::Neither => 0,
         }
     }
 

@@ -186,11 +186,16 @@ impl Buffer {
         }
     }
 
+    /// Returns the queue of the messages that are ordered by `key`.
+    pub(crate) fn queue_id(&self, key: Option<&[u8]>) -> QueueId {
+        key.map(|key| self.hasher.hash_one(key))
+    }
+
     /// Appends a message that is ordered by `key`, or by its position in the shard if there is none.
     ///
     /// Parks the message if it [has to be](Slot::must_park), or would take the buffer beyond its share.
     pub(super) fn push(&mut self, key: Option<&[u8]>, slot: Slot) {
-        let queue_id = key.map(|key| self.hasher.hash_one(key));
+        let queue_id = self.queue_id(key);
         if !self.inherited_backlogs.is_empty()
             && key.is_some_and(|key| self.inherited_backlogs.remove(&key_hash(key)))
         {

@@ -16,6 +16,7 @@ use rsc_protocol::pending::{
 
 use super::index::{Counted, PageChange, Row, RowId};
 use super::{Arrival, Buffer, QueueId};
+use crate::schedule::history::Harm;
 use crate::schedule::key_queue::KeyQueue;
 use crate::schedule::key_state::{HeldBy, KeyState, LastAttempt, Wait};
 use crate::schedule::slot::FailedMessage;
@@ -39,6 +40,8 @@ pub(crate) struct KeySummary {
     pub(crate) blocked_keys: u64,
     pub(crate) failing: Option<FailingKeys>,
     pub(crate) blocked: Option<BlockedMessages>,
+    pub(crate) keeps_declining: bool,
+    pub(crate) catching_up_id: Option<EntryId>,
     /// The oldest message that waits only for its turn, or is in a short call.
     pub(crate) queued_id: Option<EntryId>,
     pub(crate) keys: Vec<KeyReport>,
@@ -55,7 +58,12 @@ impl Buffer {
     /// Brings the index up to date, by visiting the keys that have changed and those that are running.
     ///
     /// `has_failed` says whether the key with this hash has failed in an earlier message, and not succeeded since.
-    pub(crate) fn refresh_index(&mut self, now: Duration, has_failed: impl Fn(Option<u32>) -> bool) {
+    pub(crate) fn refresh_index(
+        &mut self,
+        now: Duration,
+        clock_origin: Duration,
+        has_failed: impl Fn(Option<u32>) -> bool,
+    ) {
         let mut retained = self.retained_rows();
         let mut behind_retained: HashMap<QueueId, (u32, u64)> = HashMap::default();
         let former_volatile = std::mem::take(&mut self.index.volatile);
@@ -71,7 +79,7 @@ impl Buffer {
             queue.is_changed = false;
             // A message without a key delays all later ones.
             let waiting_outside = if queue_id.is_none() { self.arrivals.len() } else { 0 };
-            let mut row = queue_row(queue, waiting_outside, now, &has_failed);
+            let mut row = queue_row(queue, waiting_outside, now, clock_origin, &has_failed);
             if let Some(key_hash) = queue.parked.front().and_then(|parked| parked.key_hash)
                 && retained.contains_key(&key_hash)
             {
@@ -159,6 +167,16 @@ impl Buffer {
         RetriedMessages { messages, next: others.next().map_or(EntryId::MIN, |(id, _)| id) }
     }
 
+    /// Returns why a key is harmed, if it is. It does not depend on the index.
+    pub(crate) fn harm(&self, queue_id: QueueId, now: Duration) -> Option<Harm> {
+        self.queues.get(&queue_id)?.harm(now)
+    }
+
+    fn harm_of_oldest_blocked(&self, now: Duration) -> Option<Harm> {
+        let (_, row_id) = self.index.blocked_from(EntryId::MIN).next()?;
+        self.queue_for_row(row_id)?.harm(now)
+    }
+
     /// Returns whether any message waits for a blocked key.
     pub(crate) fn has_blocked_messages(&self) -> bool {
         self.index.blocked_messages().is_some()
@@ -178,6 +196,8 @@ impl Buffer {
             blocked_keys: self.index.blocked_keys(),
             failing: self.index.failing_keys(now),
             blocked: self.index.blocked_messages(),
+            keeps_declining: self.harm_of_oldest_blocked(now) == Some(Harm::Declined),
+            catching_up_id: self.index.oldest_catching_up(),
             queued_id: self.index.oldest_queued(),
             keys: rows.into_iter().map(|(row_id, row)| self.to_key_report(row_id, row, now)).collect(),
         }
@@ -230,7 +250,6 @@ impl Buffer {
             error: failed.as_ref().map(short_error),
             failing_ms: failed.map(|failed| to_millis(failed.failing_for(retry_at))),
             due_at: row.due.map(|due| to_millis(clock_origin.saturating_add(due))),
-            is_in_streak: false,
         }
     }
 
@@ -279,12 +298,14 @@ fn queue_row(
     queue: &KeyQueue,
     waiting_outside: usize,
     now: Duration,
+    clock_origin: Duration,
     has_failed: impl Fn(Option<u32>) -> bool,
 ) -> Option<Row> {
     let key_hash = queue.first_key_hash();
     let state = reported_state(queue, now);
     let length = queue.len() + waiting_outside;
     let is_healthy = queue.last_attempt() == LastAttempt::Inconclusive && !has_failed(key_hash);
+    let is_unblocked = is_healthy && matches!(state, pending::KeyState::Busy | pending::KeyState::Running);
     let last_failure = queue.failed().filter(|_| queue.last_attempt() == LastAttempt::Failed);
     Some(Row {
         id: queue.first_id()?,
@@ -298,10 +319,12 @@ fn queue_row(
             _ => (state == pending::KeyState::Failing).then(|| queue.retry_at()),
         },
         failing_time: last_failure.map(|failed| failed.failure.failing_time),
-        counts_as: match state {
-            pending::KeyState::Busy if is_healthy => Counted::Queued,
-            pending::KeyState::Running if is_healthy => Counted::Neither,
-            _ => Counted::Blocked(queue.len() as u64),
+        counts_as: match queue.is_catching_up(now, clock_origin) {
+            _ if !is_unblocked => Counted::Blocked(queue.len() as u64),
+            Some(true) => Counted::CatchingUp,
+            // One long call is a job, but a key can also fall behind with a series of them.
+            None if state == pending::KeyState::Running => Counted::Neither,
+            Some(false) | None => Counted::Queued,
         },
         is_listed: state != pending::KeyState::Busy || length >= MIN_REPORTED_LENGTH,
     })

@@ -70,7 +70,7 @@ impl Shard {
 
     /// Returns the number of blocked keys, and the report's rows.
     fn report(&mut self, now: Duration) -> (u64, Vec<KeyReport>) {
-        self.buffer.refresh_index(now, |_| false);
+        self.buffer.refresh_index(now, Duration::ZERO, |_| false);
         let summary = self.buffer.summary(now);
         (summary.blocked_keys, summary.keys)
     }

@@ -1,7 +1,7 @@
 //! The causes that a group's problems name, their severities, and that none hides another.
 
 use rsc_protocol::key_list::Coverage;
-use rsc_protocol::pending::{BlockedMessages, EARLIER_ERROR, FailingKeys, TakenHandlers};
+use rsc_protocol::pending::{BlockedMessages, EARLIER_ERROR, FailingKeys, HarmedKeys, TakenHandlers};
 use rsc_protocol::problems::ProblemKind::{NoConsumer, Rebalancing, ResizeBlocked};
 use rsc_protocol::problems::Severity::{self, Error, Info, Warning};
 
@@ -29,6 +29,11 @@ fn one_failing_key(member: &str) -> ShardReport {
         blocked: Some(BlockedMessages { count: 3, oldest_id: id(5) }),
         ..report(member, vec![failed(5, "e")])
     }
+}
+
+/// Reports that this many of the owner's 36 recent keys are failing.
+fn harmed(failing: u32) -> Option<HarmedKeys> {
+    Some(HarmedKeys { failing, out_of: 36, ..HarmedKeys::default() })
 }
 
 /// A shard in which only the key of [`one_failing_key`] is left.
@@ -162,35 +167,40 @@ fn failing_message_that_blocks_its_shard_is_an_error() {
 }
 
 #[test]
-fn outage_needs_a_streak_in_one_member_or_in_most_of_them() {
-    let outage = |streaks: [u64; 4]| {
+fn outage_needs_ten_keys_and_over_a_quarter_in_one_member_or_in_the_group() {
+    let outage = |harmed_keys: [u32; 4], out_of: u32| {
         const MEMBERS: [&str; 4] = ["m", "n", "o", "p"];
         let mut group = SampledGroup::owned_by("m", 4);
         (0..).zip(MEMBERS).for_each(|(shard, member)| group.assign(shard, member));
         let report = |shard: u32| {
-            let failure_streak = streaks[shard as usize];
-            (shard, ShardReport { failure_streak, ..one_failing_key(MEMBERS[shard as usize]) })
+            let failing = harmed_keys[shard as usize];
+            let harmed = (failing > 0).then(|| HarmedKeys { failing, out_of, ..HarmedKeys::default() });
+            (shard, ShardReport { harmed, ..one_failing_key(MEMBERS[shard as usize]) })
         };
         let sample = run(group, 1, |_| (0..4).map(report).collect(), |_| [only_failing_key(); 4]);
         let problem = only_problem(&sample);
         problem.is_error().then(|| problem.member_id.clone())
     };
-    assert_eq!(outage([0, 5, 0, 1]), Some(Some("n".to_owned())));
-    assert_eq!(outage([2, 2, 1, 0]), Some(None));
-    assert_eq!(outage([4, 4, 0, 0]), None);
-    assert_eq!(outage([1, 1, 1, 1]), None);
+    assert_eq!(outage([0, 10, 0, 1], 36), Some(Some("n".to_owned())));
+    assert_eq!(outage([2, 36, 2, 2], 36), Some(Some("n".to_owned())));
+    assert_eq!(outage([4, 4, 2, 0], 5), Some(None));
+    assert_eq!(outage([3, 2, 2, 2], 3), None);
+    assert_eq!(outage([10, 10, 10, 10], 40), None);
+    assert_eq!(outage([6, 6, 0, 0], 12), None, "members without harmed keys count too");
+    assert_eq!(outage([u32::MAX; 4], 0), Some(None));
 }
 
 #[test]
 fn outage_whose_messages_are_all_dead_lettered_is_an_error() {
-    let reports = |_| [(0, ShardReport { failure_streak: 5, ..report("m", Vec::new()) })].into();
+    let harmed = Some(HarmedKeys { dead_lettered: 10, out_of: 36, ..HarmedKeys::default() });
+    let reports = |_| [(0, ShardReport { harmed, ..report("m", Vec::new()) })].into();
     let sample = run(SampledGroup::owned_by("m", 1), 1, reports, |_| [at(1_000, &[])]);
     assert_eq!(severities(&sample), [(Failing, Error)]);
 }
 
 #[test]
 fn outage_of_batches_does_not_point_to_dead_letters() {
-    let waiting = ShardReport { failure_streak: 5, ..report("m", vec![key_row(5, KeyState::Busy)]) };
+    let waiting = ShardReport { harmed: harmed(10), ..report("m", vec![key_row(5, KeyState::Busy)]) };
     let sample = follow(None, SampledGroup::owned_by("m", 1), Some(waiting));
     assert!(only_problem(&sample).detail.contains("whole batches fail"));
 }
@@ -205,7 +215,7 @@ fn outage_and_blocked_messages_outlast_a_handoff() {
             1 if round > 1 => {
                 Some(ShardReport { key_list: Some(Coverage::Partial), ..report(owner, vec![]) })
             }
-            _ => Some(ShardReport { failure_streak: 5, ..one_failing_key(owner) }),
+            _ => Some(ShardReport { harmed: harmed(10), ..one_failing_key(owner) }),
         };
         let next = follow(sample.as_ref(), SampledGroup::owned_by(owner, 1), report);
         assert_eq!((severities(&next), next.blocked_messages), (vec![(Failing, Error)], 3), "round {round}");
@@ -216,7 +226,8 @@ fn outage_and_blocked_messages_outlast_a_handoff() {
 #[test]
 fn first_sample_of_a_group_without_consumers_has_its_error() {
     let group = Arc::new(SampledGroup::owned_by("m", 1).without_members());
-    let mut first = sample_at(None, &group, Wait::default(), [at(5, &[])], Timestamp::from_millis(50_000));
+    let mut first =
+        sample_at(None, &group, Wait::default(), [at(5, &[])], Timestamp::from_millis(50_000), None);
     problems::add_to_sample(&mut first, None, &group_key(), &BTreeMap::new(), &LagSettings::default());
     assert_eq!(severities(&first), [(NoConsumer, Error)]);
 }
@@ -340,8 +351,8 @@ fn an_outage_and_the_first_new_owner_restart_the_stall_timeout() {
 }
 
 #[test]
-fn streak_of_a_former_owner_ends_with_the_stall_timeout() {
-    let left_behind = || Some(ShardReport { failure_streak: 5, ..one_failing_key("m") });
+fn outage_of_a_former_owner_ends_with_the_stall_timeout() {
+    let left_behind = || Some(ShardReport { harmed: harmed(10), ..one_failing_key("m") });
     let mut sample = follow(None, SampledGroup::owned_by("m", 1), left_behind());
     for _ in 0..7 {
         sample = follow(Some(&sample), SampledGroup::owned_by("n", 1), left_behind());

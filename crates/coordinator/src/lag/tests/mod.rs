@@ -21,6 +21,7 @@ use crate::sample::{Readings, Sample, SampledGroup};
 use crate::{LagSettings, problems};
 
 mod causes;
+mod simulation;
 
 fn id(milliseconds: u64) -> EntryId {
     EntryId { milliseconds, sequence: 0 }
@@ -123,7 +124,7 @@ fn next_sample<const N: usize>(
 ) -> Sample {
     let elapsed_ms =
         previous.and_then(|previous| previous.redis_time).map_or(0, |time| time.since(Timestamp::default()));
-    sample_at(previous, group, wait, shards, Timestamp::from_millis(elapsed_ms + 5_000))
+    sample_at(previous, group, wait, shards, Timestamp::from_millis(elapsed_ms + 5_000), None)
 }
 
 /// Like [`next_sample`], when Redis's clock reads `now`.
@@ -133,6 +134,7 @@ fn sample_at<const N: usize>(
     wait: Wait,
     shards: [GroupSample; N],
     now: Timestamp,
+    dead_letters: Option<u64>,
 ) -> Sample {
     let stream = |group| {
         ShardSample::Stream(StreamSample {
@@ -152,7 +154,7 @@ fn sample_at<const N: usize>(
     let samples = (0..).zip(shards.map(stream)).collect();
     let at = previous.map_or_else(Instant::now, |previous| previous.at + Duration::from_secs(5));
     let coordinated = &["g".to_owned()];
-    let readings = Readings { at, shards: &samples, coordinated, wait, dead_letters: None };
+    let readings = Readings { at, shards: &samples, coordinated, wait, dead_letters };
     Sample::next(previous, &group_key(), Arc::clone(group), readings, &LagSettings::default())
 }
 
