@@ -147,12 +147,13 @@ groups:
 
       # Problems of one group or stream. Each kind has an alert of its own, so that a second cause pages
       # too. Kinds that alternate, as in a crash loop, keep each other pending. A coordinator that has just
-      # started needs a while to find a stall again, which must not resolve the alert.
+      # started needs a while to find a stall again, and so does a new consumer to find harmed keys. That must
+      # not resolve the alert.
       - alert: RscMessagesNotFlowing
         expr: |
           max by (stream, group, kind) (
-            max_over_time(rsc:group_problem{kind=~"FAILING|STALLED|NO_CONSUMER", severity="ERROR"}[40s])
-            and on (stream, group) rsc:group_problem{kind=~"FAILING|STALLED|NO_CONSUMER", severity="ERROR"}
+            max_over_time(rsc:group_problem{kind=~"FAILING|DECLINING|STALLED|NO_CONSUMER", severity="ERROR"}[40s])
+            and on (stream, group) rsc:group_problem{kind=~"FAILING|DECLINING|STALLED|NO_CONSUMER", severity="ERROR"}
           )
           unless on (stream, group) rsc_group_healthy == 0
           unless on () rsc:consumer_outage
@@ -163,7 +164,7 @@ groups:
         annotations:
           summary: >-
             Messages of {{ $labels.stream }}/{{ $labels.group }} are not flowing, because
-            {{ if eq $labels.kind "FAILING" }}the handler fails{{ else if eq $labels.kind "STALLED" }}a consumer is stalled{{ else }}there is no consumer{{ end }}
+            {{ if eq $labels.kind "FAILING" }}the handler fails{{ else if eq $labels.kind "DECLINING" }}the handler declines them{{ else if eq $labels.kind "STALLED" }}a consumer is stalled{{ else }}there is no consumer{{ end }}
           description: Run rsc describe to see the error, the shards and the remedy.
           runbook_url: docs/runbooks/messages-not-flowing.md
 
@@ -186,8 +187,8 @@ groups:
           description: A consumer group is not draining a removed shard. Run rsc migrations to see which one, and the remedy.
           runbook_url: docs/runbooks/other.md#a-resize-is-stuck
 
-      # The age leaves out the messages of failing and declined keys. A group that was stuck gets an hour
-      # to catch up, as long as it is doing so.
+      # The age leaves out the messages of failing and declined keys, and of those whose backlog shrinks. A
+      # group that was stuck gets an hour to catch up, as long as it is doing so.
       - alert: RscLagHigh
         expr: |
           max by (stream, group) (rsc_group_oldest_unacked_age_seconds) > 900

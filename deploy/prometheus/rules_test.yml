@@ -79,6 +79,65 @@ tests:
           - *ticket
           - { labels: '{alertname="RscMessagesNotFlowing",kind="STALLED",severity="critical"}', value: 1 }
           - { labels: '{alertname="RscLagHigh",severity="critical"}', value: 1 }
+  # Incidents at 5m, one in each group, beside keys that always fail. The coordinator's simulation of alarms
+  # checks that they cause these problems. A deploy at 10m interrupts each error for 45 s.
+  - interval: 15s
+    input_series:
+      - *up
+      - { series: 'rsc_group_problem{instance="a",stream="orders",group="bad-release",kind="FAILING",severity="WARNING"}', values: '1x25 stale _x13 1x2 stale' }
+      - { series: 'rsc_group_problem{instance="a",stream="orders",group="bad-release",kind="FAILING",severity="ERROR"}', values: '_x26 1x13 stale _x2 1x37' }
+      - { series: 'rsc_group_problem{instance="a",stream="orders",group="most-keys-fail",kind="FAILING",severity="WARNING"}', values: '1x25 stale _x13 1x2 stale' }
+      - { series: 'rsc_group_problem{instance="a",stream="orders",group="most-keys-fail",kind="FAILING",severity="ERROR"}', values: '_x26 1x13 stale _x2 1x37' }
+      - { series: 'rsc_group_problem{instance="a",stream="orders",group="half-dead-lettered",kind="FAILING",severity="WARNING"}', values: '1x25 stale _x13 1x2 stale' }
+      - { series: 'rsc_group_problem{instance="a",stream="orders",group="half-dead-lettered",kind="FAILING",severity="ERROR"}', values: '_x26 1x13 stale _x2 1x37' }
+      - { series: 'rsc_group_problem{instance="a",stream="orders",group="one-broken-consumer",kind="FAILING",severity="WARNING"}', values: '1x25 stale _x13 1x2 stale' }
+      - { series: 'rsc_group_problem{instance="a",stream="orders",group="one-broken-consumer",kind="FAILING",severity="ERROR"}', values: '_x26 1x13 stale _x2 1x37' }
+      - { series: 'rsc_group_problem{instance="a",stream="orders",group="all-declined",kind="FAILING",severity="WARNING"}', values: '1x80' }
+      - { series: 'rsc_group_problem{instance="a",stream="orders",group="all-declined",kind="DECLINING",severity="ERROR"}', values: '_x26 1x13 stale _x2 1x37' }
+      - { series: 'rsc_group_problem{instance="a",stream="orders",group="all-hang",kind="FAILING",severity="WARNING"}', values: '1x80' }
+      - { series: 'rsc_group_problem{instance="a",stream="orders",group="all-hang",kind="STALLED",severity="ERROR"}', values: '_x26 1x13 stale _x2 1x37' }
+    promql_expr_test:
+      - expr: &pages count by (group, kind) (ALERTS{severity="critical", alertstate="firing"})
+        eval_time: 7m30s
+        exp_samples: &one_page_each
+          - { labels: '{group="bad-release",kind="FAILING"}', value: 1 }
+          - { labels: '{group="most-keys-fail",kind="FAILING"}', value: 1 }
+          - { labels: '{group="half-dead-lettered",kind="FAILING"}', value: 1 }
+          - { labels: '{group="one-broken-consumer",kind="FAILING"}', value: 1 }
+          - { labels: '{group="all-declined",kind="DECLINING"}', value: 1 }
+          - { labels: '{group="all-hang",kind="STALLED"}', value: 1 }
+      - { expr: *pages, eval_time: 11m, exp_samples: *one_page_each }
+  # Every message is declined.
+  - interval: 15s
+    input_series:
+      - *up
+      - { series: 'rsc_group_problem{instance="a",stream="orders",group="billing",kind="DECLINING",severity="ERROR"}', values: '1x20' }
+    alert_rule_test:
+      - alertname: RscMessagesNotFlowing
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: { stream: orders, group: billing, kind: DECLINING, severity: critical }
+            exp_annotations:
+              summary: Messages of orders/billing are not flowing, because the handler declines them
+              description: Run rsc describe to see the error, the shards and the remedy.
+              runbook_url: docs/runbooks/messages-not-flowing.md
+  # Of these incidents, only the key that falls behind pages. A repaired key's backlog counts until its pace
+  # is known, and again after each deploy.
+  - interval: 15s
+    input_series:
+      - *up
+      - { series: 'rsc_group_problem{instance="a",stream="orders",group="five-disabled-endpoints",kind="DEAD_LETTERS",severity="WARNING"}', values: '1x240' }
+      - { series: 'rsc_group_problem{instance="a",stream="orders",group="busy-key-fails",kind="FAILING",severity="WARNING"}', values: '1x240' }
+      - { series: 'rsc_group_problem{instance="a",stream="orders",group="short-outage",kind="FAILING",severity="ERROR"}', values: '_x22 1x3 stale' }
+      - { series: 'rsc_group_problem{instance="a",stream="orders",group="declined-once",kind="BEHIND",severity="WARNING"}', values: '1x240' }
+      - { series: 'rsc_group_problem{instance="a",stream="orders",group="repaired",kind="BEHIND",severity="WARNING"}', values: '_x20 1x220' }
+      - { series: 'rsc_group_oldest_unacked_age_seconds{instance="a",stream="orders",group="repaired"}', values: '0.3x19 3600 0.3x19 3300 3290 0.3x198' }
+      - { series: 'rsc_group_oldest_unacked_age_seconds{instance="a",stream="orders",group="falls-behind"}', values: '0+8x240' }
+    promql_expr_test:
+      - expr: count by (alertname, group) (max_over_time(ALERTS{severity="critical", alertstate="firing"}[1h]))
+        eval_time: 45m
+        exp_samples:
+          - { labels: '{alertname="RscLagHigh",group="falls-behind"}', value: 1 }
   # The only coordinator restarts during a stall, and needs the stall timeout to find it again.
   - interval: 15s
     input_series:

@@ -23,9 +23,12 @@ spec:
     - type: prometheus
       metadata:
         serverAddress: http://prometheus-operated.monitoring:9090
-        # More consumers do not help the messages behind a failing or declined key, so leave those out.
+        # More consumers do not help the messages behind a failing or declined key, so they count as
+        # a single one. That keeps a consumer for their retries even if minReplicaCount is 0.
         # Every coordinator exports the same group, so take the maximum rather than the sum.
-        query: max(rsc_group_lag{stream="orders", group="billing"} - rsc_group_blocked_messages)
+        query: >-
+          max(rsc_group_lag{stream="orders", group="billing"}
+          - rsc_group_blocked_messages + (rsc_group_blocked_messages > bool 0))
         # Unacknowledged messages per consumer. Keep it at most 1000: a longer backlog can be reported
         # as at least 1000 per shard.
         threshold: "1000"
