@@ -2,7 +2,7 @@
 
 use std::iter::{once, repeat_n};
 use std::ops::Range;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rsc_protocol::hash::shard_of;
 use rsc_testkit::wait_for;
@@ -36,8 +36,14 @@ const BUSY_KEYS: usize = 50;
 const TIMING_OUT_PER_SHARD: usize = 20;
 /// Those of them that begin at once, and then take all but two of a worker's 16 handlers.
 const FIRST_TO_TIME_OUT: usize = 7;
-/// Long enough to page. Sampling, scraping, evaluating and the alert's `for` can take 100 s together.
-const DATABASE_OUTAGE: Duration = Duration::from_secs(120);
+/// The healthy keys that get a message with each wave of those. The steady keys alone are so few that the
+/// timeouts would be an outage.
+const BYSTANDERS: usize = 300;
+/// Long enough to page. Enough keys are harmed after 40 s. Sampling, scraping, evaluating and the alert's `for`
+/// can take 100 s together.
+const OUTAGE: Duration = Duration::from_secs(140);
+/// The orders that begin in each second of a bad release.
+const ORDERS_PER_SECOND: usize = 4;
 /// The time between two crashes.
 const CRASH_INTERVAL: Duration = Duration::from_secs(4);
 /// How long a killed Redis server stays away after it has been replaced.
@@ -73,10 +79,12 @@ pub(super) enum Event {
     Failover,
     /// Every handler fails.
     DatabaseOutage,
+    /// Every order's third event fails, while all other messages succeed.
+    BadRelease,
 }
 
 /// The failovers come last, because an outage of Redis silences other alerts for five minutes.
-pub(super) const ROUND: [Event; 14] = [
+pub(super) const ROUND: [Event; 15] = [
     Event::Deploy,
     Event::BadMessage,
     Event::BacklogSkip,
@@ -88,6 +96,7 @@ pub(super) const ROUND: [Event; 14] = [
     Event::Timeouts,
     Event::DatabaseOutage,
     Event::ScaleOut,
+    Event::BadRelease,
     Event::Resize,
     Event::PlannedFailover,
     Event::Failover,
@@ -107,11 +116,16 @@ impl Event {
             Event::Crashes => "kill -9 of consumers".to_owned(),
             Event::Timeouts => "Keys time out".to_owned(),
             Event::DatabaseOutage => "Database outage".to_owned(),
+            Event::BadRelease => "Bad release".to_owned(),
             Event::ScaleOut => "Consumers added".to_owned(),
             Event::Resize => "Two resizes".to_owned(),
             Event::PlannedFailover => "Planned failover".to_owned(),
             Event::Failover => "Redis master killed".to_owned(),
         }
+    }
+
+    pub(super) fn must_page(self) -> bool {
+        matches!(self, Event::DatabaseOutage | Event::BadRelease)
     }
 
     pub(super) fn is_failover(self) -> bool {
@@ -121,10 +135,10 @@ impl Event {
     /// Returns whether an alert or an error of the group is true during the event. The
     /// [`LASTING_ALERTS`] always are.
     pub(super) fn justifies(self, alert: &str) -> bool {
-        match self {
-            Event::DatabaseOutage => ["FAILING", OUTAGE_PAGE].contains(&alert),
-            _ => self.is_failover() && alert == "RscRedisUnreachable",
+        if self.must_page() {
+            return ["FAILING", OUTAGE_PAGE].contains(&alert);
         }
+        self.is_failover() && alert == "RscRedisUnreachable"
     }
 }
 
@@ -145,6 +159,7 @@ impl Soak {
             Event::PlannedFailover => self.planned_failover().await,
             Event::Failover => self.failover().await,
             Event::DatabaseOutage => self.database_outage().await,
+            Event::BadRelease => self.bad_release().await,
         }
     }
 
@@ -288,11 +303,14 @@ impl Soak {
         let mut orders_by_shard: Vec<_> =
             (0..shard_count).map(|shard| upstream_orders(shard, shard_count)).collect();
         let later_waves = repeat_n(1, TIMING_OUT_PER_SHARD - FIRST_TO_TIME_OUT);
+        let bystander = |key| Order { work: Duration::ZERO, ..Order::new(&format!("bystander-{key}")) };
+        let bystanders: Vec<Order> = (0..BYSTANDERS).map(bystander).collect();
 
         self.begin_outage(Dependency::Upstream);
         for keys_per_shard in once(FIRST_TO_TIME_OUT).chain(later_waves) {
             let wave: Vec<Order> =
                 orders_by_shard.iter_mut().flat_map(|orders| orders.take(keys_per_shard)).collect();
+            self.traffic.publish(&bystanders).await;
             self.traffic.publish(&wave).await;
             // The first calls of this wave end before the next one begins.
             self.pass(UPSTREAM_TIMEOUT + Duration::from_secs(1)).await;
@@ -398,9 +416,24 @@ impl Soak {
         self.until("the former master is a replica", async |soak| soak.production.has_both_replicas()).await;
     }
 
+    async fn bad_release(&mut self) {
+        let events_of_new_order = |number| {
+            let event = Order::new(&format!("order-{}-{number}", now_us()));
+            [event.clone(), event.clone(), Order { dependency: Dependency::Release, ..event }]
+        };
+        self.begin_outage(Dependency::Release);
+        let started = Instant::now();
+        while started.elapsed() < OUTAGE {
+            let events: Vec<Order> = (0..ORDERS_PER_SECOND).flat_map(events_of_new_order).collect();
+            self.traffic.publish(&events).await;
+            self.pass(Duration::from_secs(1)).await;
+        }
+        self.end_outage(Dependency::Release);
+    }
+
     async fn database_outage(&mut self) {
         self.begin_outage(Dependency::Database);
-        self.pass(DATABASE_OUTAGE).await;
+        self.pass(OUTAGE).await;
         self.end_outage(Dependency::Database);
     }
 }

@@ -35,6 +35,8 @@ pub(super) enum Dependency {
     Endpoint,
     /// A part of the handler's own code.
     Code,
+    /// The code for an order's third event.
+    Release,
 }
 
 impl Dependency {
@@ -46,7 +48,9 @@ impl Dependency {
     fn time_to_fail(self) -> Duration {
         match self {
             Dependency::Upstream => UPSTREAM_TIMEOUT,
-            Dependency::Database | Dependency::Endpoint | Dependency::Code => Duration::ZERO,
+            Dependency::Database | Dependency::Endpoint | Dependency::Code | Dependency::Release => {
+                Duration::ZERO
+            }
         }
     }
 }

@@ -158,7 +158,7 @@ impl Soak {
         if !episodes.iter().any(|episode| episode.name == FAILING_TICKET) {
             self.violations.push("no alert has reported the failing message".to_owned());
         }
-        for (_, span) in self.events.iter().filter(|(event, _)| *event == Event::DatabaseOutage) {
+        for (_, span) in self.events.iter().filter(|(event, _)| event.must_page()) {
             if !episodes.iter().any(|episode| episode.name == OUTAGE_PAGE && span.contains(&episode.first)) {
                 self.violations
                     .push(format!("the outage in second {} did not page", span.start() - self.started));
