@@ -56,6 +56,9 @@ struct Reader {
 struct Interest {
     /// The ID after which the reader expects messages. The watcher clears it when one arrives, or it fails.
     after: Option<EntryId>,
+    /// The message that has just woken the reader. The next `XREAD` waits for the one after it, because the
+    /// reader will probably do so too, and adding its shard later would send all idle shards again.
+    woken_by: Option<EntryId>,
     /// Whether the current `XREAD` includes the shard.
     is_watched: bool,
     /// Whether the watcher has failed since the reader last heard of that.
@@ -131,7 +134,7 @@ impl Subscription {
         self.task.watcher.changed.notify_one();
         let mut changes = interest.subscribe();
         let _ = timeout(poll, changes.wait_for(|interest| interest.after.is_none())).await;
-        let _ = changes.wait_for(|interest| !interest.is_watched).await;
+        let _ = changes.wait_for(|interest| interest.after.is_none() || !interest.is_watched).await;
 
         let ended = *interest.borrow();
         if ended.was_interrupted {
@@ -266,7 +269,7 @@ impl Watcher {
             reader.interest.send_modify(|interest| {
                 // The reader may have read the message since the command was sent.
                 if interest.after.is_some_and(|after| id > after) {
-                    *interest = Interest::default();
+                    *interest = Interest { woken_by: Some(id), ..Interest::default() };
                 }
             });
         }
@@ -281,7 +284,7 @@ impl Watcher {
     ) -> Result<Vec<(String, EntryId)>, CommandError> {
         let redis = &context.redis;
         let max_block = redis.limit_block(MAX_BLOCK).max(MIN_BLOCK);
-        // A shard that was just woken will probably be idle again soon, so return in time to include it.
+        // A shard that is being read will probably be idle again soon, so return in time to include it.
         let block = if watched.is_complete { max_block } else { quiet_for.clamp(MIN_BLOCK, max_block) };
         let mut command = redis::cmd("XREAD");
         command.arg("COUNT").arg(1).arg("BLOCK").arg(block.as_millis().to_string()).arg("STREAMS");
@@ -296,12 +299,12 @@ impl Watcher {
 }
 
 impl Reader {
-    /// Marks the reader as watched if it expects messages, and returns the ID after which it does.
+    /// Marks the reader as watched if it expects messages or has just been woken, and returns the ID to wait after.
     fn mark_watched(&self) -> Option<EntryId> {
         let mut after = None;
         // The reader does not wait for this change.
         self.interest.send_if_modified(|interest| {
-            after = interest.after;
+            after = interest.after.or(interest.woken_by.take());
             interest.is_watched = after.is_some();
             false
         });
