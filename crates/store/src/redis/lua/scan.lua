@@ -8,8 +8,11 @@
 -- messages with one stamp and key: { IDs, stamp or nil, key or nil }. IDs are separated by spaces,
 -- which is several times cheaper to send and parse than an array.
 
--- A page ends after this many bytes. Messages are read one at a time, because their size is unknown.
+-- A page ends after this many bytes.
 local MAX_PAGE_BYTES = 1048576
+-- Reading neighbors together takes half of the time. The reads stay small, because a message's size is
+-- unknown until it has been copied.
+local MAX_MESSAGES_PER_READ = 8
 
 local shard, group, request = KEYS[1], ARGV[1], ARGV[2]
 if redis.call('TYPE', shard).ok ~= 'stream' then
@@ -42,19 +45,6 @@ if request == 'ACKNOWLEDGED' then
   return { cursor or '0-0', {}, false, table.concat(acknowledged, ' ') }
 end
 
--- Returns the next ID after `id` and its message. A pending entry has none if it was deleted.
-local function next_entry(id)
-  local start = after(id)
-  if start and request == 'MESSAGES' then
-    local message = redis.call('XRANGE', shard, start, '+', 'COUNT', 1)[1]
-    return message and message[1], message
-  end
-  local entry = start and cursor and redis.call('XPENDING', shard, group, start, cursor, 1)[1]
-  if entry then
-    return entry[1], redis.call('XRANGE', shard, entry[1], entry[1])[1]
-  end
-end
-
 local queues = {}
 -- By stamp and then by key. `false` stands for a missing field.
 local queue_index = {}
@@ -71,22 +61,67 @@ local function add_to_queue(id, stamp, key)
 end
 
 local bytes = 0
-local position = ARGV[3]
-for _ = 1, tonumber(ARGV[4]) do
-  local message
-  position, message = next_entry(position)
-  if not position then
-    break
-  end
-  if message then
-    local summary, size = summarize(message)
-    add_to_queue(unpack(summary))
-    bytes = bytes + size
-  end
-  if bytes >= MAX_PAGE_BYTES then
-    break
-  end
+
+local function add_message(message)
+  local summary, size = summarize(message)
+  add_to_queue(unpack(summary))
+  bytes = bytes + size
 end
+
+-- Returns the size of the next read after `listed` messages. It grows with their number, and fits into the
+-- page if the next messages are like them.
+local function read_size(listed)
+  local fitting = math.floor((MAX_PAGE_BYTES - bytes) * listed / math.max(bytes, 1))
+  return math.max(1, math.min(listed, fitting, MAX_MESSAGES_PER_READ))
+end
+
+-- Lists the shard's messages after `position`. Returns the ID to resume after, or nil at the end.
+local function list_messages(position, limit)
+  local listed = 0
+  while listed < limit and bytes < MAX_PAGE_BYTES do
+    local count = math.min(read_size(listed), limit - listed)
+    local start = after(position)
+    local messages = start and redis.call('XRANGE', shard, start, '+', 'COUNT', count) or {}
+    for _, message in ipairs(messages) do
+      add_message(message)
+      position = message[1]
+    end
+    if #messages < count then
+      return nil
+    end
+    listed = listed + count
+  end
+  return position
+end
+
+-- Like `list_messages`, for the group's pending messages.
+local function list_pending(position, limit)
+  local start = after(position)
+  local entries = start and cursor and redis.call('XPENDING', shard, group, start, cursor, limit) or {}
+  local listed = 0
+  local are_neighbors = true
+  while listed < #entries and bytes < MAX_PAGE_BYTES do
+    local first = listed + 1
+    local last = math.min(listed + (are_neighbors and read_size(listed) or 1), #entries)
+    local count = last - listed
+    for _, message in ipairs(redis.call('XRANGE', shard, entries[first][1], entries[last][1], 'COUNT', count)) do
+      if message[1] == entries[listed + 1][1] then
+        add_message(message)
+        listed = listed + 1
+      else
+        -- Further large reads would only copy more messages that are not pending.
+        are_neighbors = false
+      end
+    end
+    -- The first entry has no message if that was deleted.
+    listed = math.max(listed, first)
+  end
+  local has_more = listed == limit or bytes >= MAX_PAGE_BYTES
+  return has_more and entries[listed][1] or nil
+end
+
+local list = request == 'MESSAGES' and list_messages or list_pending
+local position = list(ARGV[3], tonumber(ARGV[4]))
 for _, queue in ipairs(queues) do
   queue[1] = table.concat(queue[1], ' ')
 end
