@@ -517,9 +517,26 @@ def describe(error: BaseException | str) -> str:
         return "; ".join(map(describe, _leaves(error)))
     if isinstance(error, BaseException):
         chain = [error] if error.__cause__ is None else [error, error.__cause__]
-        texts = ("".join(traceback.format_exception_only(link)).strip() for link in chain)
-        error = "; caused by ".join(texts)
+        error = "; caused by ".join(map(_describe_exception, chain))
     return error.encode(errors="backslashreplace").decode()
+
+
+def _describe_exception(error: BaseException) -> str:
+    """Returns the lines with which a traceback of `error` ends.
+
+    `traceback` first reads the source of every frame of every cause. An outage can have a hundred
+    thousand failures in a few seconds, so only unusual exceptions are left to it.
+    """
+    if not isinstance(error, SyntaxError) and not hasattr(error, "__notes__"):
+        # An exception's `__str__` can raise.
+        with contextlib.suppress(Exception):
+            name = type(error).__qualname__
+            module = type(error).__module__
+            if module not in ("builtins", "__main__"):
+                name = f"{module}.{name}"
+            text = str(error)
+            return f"{name}: {text}".strip() if text else name
+    return "".join(traceback.format_exception_only(error)).strip()
 
 
 def fail(batch: _native.Batch, error: BaseException | str) -> None:

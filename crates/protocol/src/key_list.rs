@@ -16,6 +16,10 @@ pub const KEY_LIST_LUA: &str = include_str!("key_list.lua");
 
 /// A page that is too long keeps this many bytes of each error before it leaves out keys.
 const SHORT_ERROR_BYTES: usize = 64;
+/// The JSON around the rows of a [`KeyPage`]. The rows are encoded singly, to find out how many fit.
+const PAGE_START: &str = r#"{"keys":["#;
+const PAGE_END: &str = "]}";
+const CUT_PAGE_END: &str = r#"],"isCutShort":true}"#;
 
 /// How far an owner's list says which of the shard's keys wait.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -90,26 +94,17 @@ impl KeyPage {
     ///
     /// To stay within [`MAX_PAGE_BYTES`], it first shortens the errors, and then leaves out the last keys.
     #[must_use]
-    pub fn encode(mut self) -> String {
+    pub fn encode(&self) -> String {
         if self.keys.is_empty() {
             return String::new();
         }
-        let json = to_json(&self);
-        if json.len() <= MAX_PAGE_BYTES {
-            return json;
+        let mut rows = encode_fitting(self.keys.iter());
+        if rows.len() < self.keys.len() && self.keys.iter().any(ListedKey::has_long_error) {
+            rows = encode_fitting(self.keys.iter().map(ListedKey::with_short_error));
         }
-        for error in self.keys.iter_mut().filter_map(|row| row.error.as_mut()) {
-            error.truncate(shorten(error, SHORT_ERROR_BYTES).len());
-        }
-        let mut length = to_json(&KeyPage { keys: Vec::new(), is_cut_short: true }).len();
-        let fitting = self.keys.iter().take_while(|row| {
-            length += to_json(row).len() + ",".len();
-            length <= MAX_PAGE_BYTES
-        });
-        let fitting = fitting.count();
-        self.is_cut_short |= fitting < self.keys.len();
-        self.keys.truncate(fitting);
-        to_json(&self)
+        let is_cut_short = self.is_cut_short || rows.len() < self.keys.len();
+        let end = if is_cut_short { CUT_PAGE_END } else { PAGE_END };
+        [PAGE_START, &rows.join(","), end].concat()
     }
 
     /// Parses a stored page and applies the limits. One that is invalid or too long counts as cut short.
@@ -136,6 +131,15 @@ impl ListedKey {
     pub fn is_key(&self, key: &[u8]) -> bool {
         self.hash == Some(key_hash(key)) && self.key.as_ref().is_none_or(|start| *start == shorten_key(key))
     }
+
+    fn has_long_error(&self) -> bool {
+        self.error.as_ref().is_some_and(|error| error.len() > SHORT_ERROR_BYTES)
+    }
+
+    fn with_short_error(&self) -> Self {
+        let error = self.error.as_deref().map(|error| shorten(error, SHORT_ERROR_BYTES).to_owned());
+        ListedKey { error, key: self.key.clone(), ..*self }
+    }
 }
 
 impl From<ListedKey> for KeyReport {
@@ -152,8 +156,15 @@ impl From<ListedKey> for KeyReport {
     }
 }
 
-fn to_json(value: &impl Serialize) -> String {
-    serde_json::to_string(value).unwrap_or_default()
+/// Returns the JSON of each of the first rows, as far as they fit into a page.
+fn encode_fitting(rows: impl Iterator<Item = impl Serialize>) -> Vec<String> {
+    let mut length = PAGE_START.len() + CUT_PAGE_END.len();
+    let encoded = rows.map(|row| serde_json::to_string(&row).unwrap_or_default());
+    let fitting = encoded.take_while(|json| {
+        length += json.len() + ",".len();
+        length <= MAX_PAGE_BYTES
+    });
+    fitting.collect()
 }
 
 #[cfg(test)]

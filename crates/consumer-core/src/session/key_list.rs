@@ -58,7 +58,7 @@ pub(super) struct ListUpdate {
 
 impl From<KeyPage> for Page {
     fn from(page: KeyPage) -> Self {
-        Page { keys: page.keys.clone(), json: page.encode() }
+        Page { json: page.encode(), keys: page.keys }
     }
 }
 

@@ -2,4 +2,8 @@
 --
 -- KEYS: the group's mailbox.
 
+-- Pages are stored only together with a report.
+if not redis.call('HGET', KEYS[1], 'report') then
+  return {}
+end
 return read_pages(KEYS[1])
