@@ -27,21 +27,24 @@ if newer then
   return { 'FENCED', {}, newer }
 end
 
+-- Locals spare each message ten table lookups.
+local arguments = ARGV
+local try = redis.pcall
 local ids = {}
 -- The position in ARGV of the next message's count.
 local at = 4
-local total = #ARGV
+local total = #arguments
 while at <= total do
-  local count = tonumber(ARGV[at])
+  local count = tonumber(arguments[at])
   if not count or count < 3 or count > MAX_ARGUMENTS or at + count > total then
     return { 'ERROR', ids, { 'ERR invalid argument count' } }
   end
   -- The stamp temporarily replaces the next two arguments, which avoids copying the message.
   local last = at + count
-  local first, second = ARGV[last + 1], ARGV[last + 2]
-  ARGV[last + 1], ARGV[last + 2] = 'rsc-epoch', epoch
-  local id = redis.pcall('XADD', shard, 'NOMKSTREAM', unpack(ARGV, at + 1, last + 2))
-  ARGV[last + 1], ARGV[last + 2] = first, second
+  local first, second = arguments[last + 1], arguments[last + 2]
+  arguments[last + 1], arguments[last + 2] = 'rsc-epoch', epoch
+  local id = try('XADD', shard, 'NOMKSTREAM', unpack(arguments, at + 1, last + 2))
+  arguments[last + 1], arguments[last + 2] = first, second
   if not id then
     return { 'NO_STREAM', ids, { kind } }
   elseif type(id) == 'table' then
