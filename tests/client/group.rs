@@ -98,7 +98,7 @@ async fn skip_that_is_repeated_after_a_lost_reply_covers_no_further_message() {
     assert!(has_lost_reply.load(Ordering::Relaxed));
     let [letter] = &letters[..] else { panic!("{letters:?}") };
     assert_eq!(letter.key_text(), Some("acme"));
-    assert_eq!(letter.fields(), [("customer".into(), "acme".into()), ("number".into(), "0".into())]);
+    assert_eq!(Vec::from_iter(letter.fields()), [(&b"customer"[..], &b"acme"[..]), (b"number", b"0")]);
     assert!(letter.last_error().unwrap().contains("down"), "{:?}", letter.last_error());
 }
 

@@ -44,9 +44,12 @@ pub(crate) fn parse_streams(reply: Value) -> Result<Vec<(String, Vec<Entry>)>, R
 
 /// Parses an `XCLAIM` or `XRANGE` reply, skipping deleted entries.
 pub(crate) fn parse_entries(reply: Value) -> Result<Vec<Entry>, RedisClientError> {
-    let entries = sequence(reply)?.into_iter().filter(|entry| *entry != Value::Nil);
-    let entries = entries.map(entry).collect::<Result<Vec<_>, _>>()?;
-    Ok(entries.into_iter().flatten().collect())
+    let values = sequence(reply)?;
+    let mut entries = Vec::with_capacity(values.len());
+    for value in values.into_iter().filter(|value| *value != Value::Nil) {
+        entries.extend(entry(value)?);
+    }
+    Ok(entries)
 }
 
 fn entry(value: Value) -> Result<Option<Entry>, RedisClientError> {

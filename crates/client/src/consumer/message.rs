@@ -239,16 +239,15 @@ impl Message {
         self.fencing_token
     }
 
-    /// Returns the fields in the order they were published, without the envelope.
-    #[must_use]
-    pub fn fields(&self) -> &[(Vec<u8>, Vec<u8>)] {
-        &self.entry.fields
+    /// Returns the names and values of the fields in the order they were published, without the envelope.
+    pub fn fields(&self) -> impl ExactSizeIterator<Item = (&[u8], &[u8])> {
+        self.entry.fields()
     }
 
     /// Returns a field's value. If the name is repeated, the last value wins.
     #[must_use]
     pub fn field(&self, name: &str) -> Option<&[u8]> {
-        envelope::field(&self.entry.fields, name)
+        self.entry.field(name)
     }
 
     /// Returns a field's value as text.

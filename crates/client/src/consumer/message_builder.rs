@@ -174,7 +174,7 @@ mod tests {
         let builder = Message::builder().key("customer-7").field("amount", "12");
         let message = builder.clone().build();
         assert_eq!(message.key(), Some(b"customer-7".as_slice()));
-        assert_eq!(message.fields(), [(b"amount".to_vec(), b"12".to_vec())]);
+        assert_eq!(Vec::from_iter(message.fields()), [(&b"amount"[..], &b"12"[..])]);
         assert_eq!(message.delivery_count(), 1);
         assert_eq!(message.fencing_token(), Some(FencingToken(1)));
         assert!(message.is_current());

@@ -12,22 +12,41 @@ pub const FIELD_OVERHEAD: usize = 80;
 pub type Field = (Vec<u8>, Vec<u8>);
 
 /// A stream entry.
+///
+/// One thread reads it and another frees it, which is slow for each allocation. All of its fields therefore
+/// share one buffer.
 #[derive(Debug)]
 pub struct Entry {
     /// The ID as Redis has returned it.
     pub id: String,
     /// The parsed ID.
     pub position: EntryId,
-    /// The reserved fields (protocol: "Message envelope").
-    pub envelope: Vec<Field>,
-    /// The application's fields.
-    pub fields: Vec<Field>,
-    /// The index in `fields` of the key of a message that has no `rsc-key`.
-    key_index: Option<usize>,
+    /// The names and values of all fields.
+    bytes: Box<[u8]>,
+    /// The reserved fields, and then the application's.
+    spans: Box<[FieldSpan]>,
+    /// The number of reserved fields.
+    envelope_len: usize,
+    key: Option<KeySource>,
     /// The approximate memory use in bytes.
     pub size: usize,
     /// False if only the key and the epoch were loaded, so that the message has to be parked.
     pub(crate) has_payload: bool,
+}
+
+/// The place of a field in [`Entry::bytes`].
+#[derive(Clone, Copy, Debug)]
+struct FieldSpan {
+    name_start: usize,
+    value_start: usize,
+    end: usize,
+}
+
+/// The field that has a message's key.
+#[derive(Clone, Copy, Debug)]
+enum KeySource {
+    Envelope(FieldSpan),
+    KeyField(FieldSpan),
 }
 
 impl Entry {
@@ -35,50 +54,69 @@ impl Entry {
     ///
     /// `id` is the text of `position`. Keeping it is cheaper than formatting it again.
     #[must_use]
-    pub fn new(id: String, position: EntryId, mut fields: Vec<Field>) -> Self {
-        let data: usize = fields.iter().map(|(name, value)| name.len() + value.len() + FIELD_OVERHEAD).sum();
-        let envelope = fields.extract_if(.., |(name, _)| envelope::is_reserved(name)).collect();
-        Entry {
-            id,
-            position,
-            envelope,
-            fields,
-            key_index: None,
-            size: data + ENTRY_OVERHEAD,
-            has_payload: true,
-        }
+    pub fn new(id: String, position: EntryId, fields: Vec<Field>) -> Self {
+        Entry::copy_from(id, position, &fields)
     }
 
     /// Stands for a message whose fields need `data` bytes once they are loaded.
     #[must_use]
     pub fn without_payload(position: EntryId, key: Vec<u8>, epoch: Vec<u8>, data: usize) -> Self {
+        let envelope = [(envelope::KEY, key), (envelope::EPOCH, epoch)];
         Entry {
-            id: position.to_string(),
-            position,
-            envelope: vec![(envelope::KEY.into(), key), (envelope::EPOCH.into(), epoch)],
-            fields: Vec::new(),
-            key_index: None,
             size: data.saturating_add(ENTRY_OVERHEAD),
             has_payload: false,
+            ..Entry::copy_from(position.to_string(), position, &envelope)
         }
+    }
+
+    fn copy_from(id: String, position: EntryId, fields: &[(impl AsRef<[u8]>, Vec<u8>)]) -> Self {
+        let fields = fields.iter().map(|(name, value)| (name.as_ref(), value));
+        let length = fields.clone().map(|(name, value)| name.len() + value.len()).sum();
+        let mut bytes = Vec::with_capacity(length);
+        let mut append = |(name, value): (&[u8], &Vec<u8>)| {
+            let name_start = bytes.len();
+            bytes.extend_from_slice(name);
+            bytes.extend_from_slice(value);
+            FieldSpan { name_start, value_start: name_start + name.len(), end: bytes.len() }
+        };
+        let mut spans = Vec::with_capacity(fields.len());
+        spans.extend(fields.clone().filter(|(name, _)| envelope::is_reserved(name)).map(&mut append));
+        let envelope_len = spans.len();
+        spans.extend(fields.filter(|(name, _)| !envelope::is_reserved(name)).map(&mut append));
+
+        let mut entry = Entry {
+            id,
+            position,
+            size: length + spans.len() * FIELD_OVERHEAD + ENTRY_OVERHEAD,
+            bytes: bytes.into(),
+            spans: spans.into(),
+            envelope_len,
+            key: None,
+            has_payload: true,
+        };
+        entry.key = entry.find_last(entry.envelope_spans(), envelope::KEY).map(KeySource::Envelope);
+        entry
     }
 
     /// Takes the key from the last field with this name, unless the message has an `rsc-key`.
     pub fn use_key_field(&mut self, name: &str) {
-        if self.reserved(envelope::KEY).is_none() {
-            self.key_index = self.fields.iter().rposition(|(field, _)| field == name.as_bytes());
+        if self.key.is_none() {
+            self.key = self.find_last(self.application_spans(), name).map(KeySource::KeyField);
         }
     }
 
     /// Returns the key that orders the message, if it has one.
     pub fn key(&self) -> Option<&[u8]> {
-        self.reserved(envelope::KEY).or_else(|| self.key_field_value())
+        let (KeySource::Envelope(span) | KeySource::KeyField(span)) = self.key?;
+        Some(self.value_at(span))
     }
 
     /// Returns the value of the consumer's `key_field`, if that is the message's key.
     pub fn key_field_value(&self) -> Option<&[u8]> {
-        let (_name, value) = self.fields.get(self.key_index?)?;
-        Some(value)
+        match self.key? {
+            KeySource::KeyField(span) => Some(self.value_at(span)),
+            KeySource::Envelope(_) => None,
+        }
     }
 
     /// Returns the epoch of the layout that routed the message, or 0 if it has none.
@@ -89,7 +127,42 @@ impl Entry {
 
     /// Returns the value of an envelope field.
     pub fn reserved(&self, name: &str) -> Option<&[u8]> {
-        envelope::field(&self.envelope, name)
+        self.find_last(self.envelope_spans(), name).map(|span| self.value_at(span))
+    }
+
+    /// Returns the value of the application's last field with this name.
+    pub fn field(&self, name: &str) -> Option<&[u8]> {
+        self.find_last(self.application_spans(), name).map(|span| self.value_at(span))
+    }
+
+    /// Returns the names and values of the reserved fields (protocol: "Message envelope").
+    pub fn envelope(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
+        self.envelope_spans().iter().map(|span| (self.name_at(*span), self.value_at(*span)))
+    }
+
+    /// Returns the names and values of the application's fields, in the order in which they were published.
+    pub fn fields(&self) -> impl ExactSizeIterator<Item = (&[u8], &[u8])> {
+        self.application_spans().iter().map(|span| (self.name_at(*span), self.value_at(*span)))
+    }
+
+    fn envelope_spans(&self) -> &[FieldSpan] {
+        &self.spans[..self.envelope_len]
+    }
+
+    fn application_spans(&self) -> &[FieldSpan] {
+        &self.spans[self.envelope_len..]
+    }
+
+    fn find_last(&self, spans: &[FieldSpan], name: &str) -> Option<FieldSpan> {
+        spans.iter().copied().rfind(|span| self.name_at(*span) == name.as_bytes())
+    }
+
+    fn name_at(&self, span: FieldSpan) -> &[u8] {
+        &self.bytes[span.name_start..span.value_start]
+    }
+
+    fn value_at(&self, span: FieldSpan) -> &[u8] {
+        &self.bytes[span.value_start..span.end]
     }
 }
 

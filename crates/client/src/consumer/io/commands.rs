@@ -241,8 +241,8 @@ impl Commands {
         if let Some(key) = entry.key_field_value() {
             fields.arg(dead_letter::FIELD_KEY).arg(key);
         }
-        let envelope = entry.envelope.iter().filter(|(name, _)| envelope::is_kept_in_dead_letter(name));
-        for (name, value) in envelope.chain(&entry.fields) {
+        let envelope = entry.envelope().filter(|(name, _)| envelope::is_kept_in_dead_letter(name));
+        for (name, value) in envelope.chain(entry.fields()) {
             fields.arg(name).arg(value);
         }
         fields
