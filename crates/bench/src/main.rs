@@ -68,6 +68,8 @@ enum Command {
     },
     /// Count the Redis commands of an idle stream with one coordinator and one worker.
     IdleStream(Program),
+    /// Measure what a message costs Redis beside an idle stream of 256 shards in the same process.
+    IdleNeighbor(Program),
     /// Check that monitoring many groups keeps heartbeats fast and memory low.
     Reads {
         #[command(flatten)]
@@ -200,6 +202,7 @@ fn main() -> anyhow::Result<()> {
         Command::Growth(program) => growth::run(&program),
         Command::Idle { program, groups } => idle::run(&program, groups),
         Command::IdleStream(program) => idle_stream::run(&program),
+        Command::IdleNeighbor(program) => messages::idle_neighbor::run(&program),
         Command::Reads { program, groups } => reads::run(&program, groups),
         Command::Isolation { program, seconds } => isolation::run(&program, Duration::from_secs(seconds)),
         Command::Takeover(program) => takeover::run(&program),

@@ -1,8 +1,8 @@
 //! Checks how long healthy keys wait when shards with many parked messages get a new owner.
 //!
 //! A few keys always fail, and have a long backlog. Their consumer is replaced twice: once after it has
-//! stopped, and once after `kill -9`. The wait lasts from that request until the new consumer has
-//! handled new messages of every shard.
+//! stopped, and once after `kill -9`. Then the stream is resized. The wait lasts from each request until the
+//! consumer has handled new messages of every shard.
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Read};
@@ -24,11 +24,14 @@ use crate::{Program, process, targets};
 const GROUP: &str = "bench";
 const STREAM: &str = "orders";
 const BLOCKED_PREFIX: &str = "blocked-";
-const BLOCKED_KEYS: usize = 30;
+const BLOCKED_KEYS: usize = 10;
 /// Enough to reach every shard.
 const HEALTHY_KEYS: usize = 200;
 const PUBLISH_BATCH: usize = 1_000;
 const TARGET: Duration = Duration::from_secs(2);
+const RESIZE_TARGET: Duration = Duration::from_secs(8);
+/// The resize multiplies the number of shards by this.
+const RESIZE_FACTOR: u8 = 4;
 /// A consumer ends by itself after this time.
 const CONSUMER_LIFETIME: Duration = Duration::from_secs(600);
 
@@ -40,7 +43,7 @@ pub(crate) struct Options {
     #[arg(long, default_value_t = 300_000, value_parser = clap::value_parser!(u32).range(1_000..=800_000))]
     messages: u32,
     /// Number of shards.
-    #[arg(long, default_value_t = 12, value_parser = clap::value_parser!(u8).range(1..=16))]
+    #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u8).range(1..=16))]
     shards: u8,
     /// Payload sizes to run, in bytes.
     #[arg(long, value_delimiter = ',', default_value = "100,1000")]
@@ -75,9 +78,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
 fn measure(options: &Options, size: usize) -> Result<()> {
     let setup = Setup::start(&options.program.rsc)?;
     setup.run_rsc(&["create", STREAM, GROUP, "--shards", &options.shards.to_string()])?;
-    let producer = Producer::builder().coordinator(&setup.coordinator).credentials(credentials());
-    let producer =
-        setup.runtime.block_on(producer.redis(setup.deployment.redis.url()).stream(STREAM).start())?;
+    let producer = setup.start_producer()?;
     let blocked =
         (0..options.messages as usize).map(|index| format!("{BLOCKED_PREFIX}{}", index % BLOCKED_KEYS));
     setup.publish(&producer, &blocked.collect::<Vec<_>>(), size)?;
@@ -100,6 +101,13 @@ fn measure(options: &Options, size: usize) -> Result<()> {
         println!("| {size} B | {cause:?} | {wait:.2?} | {ended_after:.0?} | {cpu:.2?} | {megabytes} MB |");
         targets::within(&format!("{cause:?} with parked messages of {size} B"), wait, TARGET);
     }
+
+    let started = Instant::now();
+    setup.run_rsc(&["scale", STREAM, "--shards", &(options.shards * RESIZE_FACTOR).to_string(), "--yes"])?;
+    setup.pass_healthy_keys(&setup.start_producer()?, &mut owner, "resized")?;
+    let wait = started.elapsed();
+    println!("| {size} B | Resize | {wait:.2?} | | | |");
+    targets::within(&format!("Resize with parked messages of {size} B"), wait, RESIZE_TARGET);
     Ok(())
 }
 
@@ -118,6 +126,11 @@ impl<'a> Setup<'a> {
             command.env("RSC_COORDINATOR", &self.coordinator).output().context("failed to start rsc")?;
         ensure!(output.status.success(), "rsc failed: {}", String::from_utf8_lossy(&output.stderr));
         Ok(output.stdout)
+    }
+
+    fn start_producer(&self) -> Result<Producer> {
+        let builder = Producer::builder().coordinator(&self.coordinator).credentials(credentials());
+        Ok(self.runtime.block_on(builder.redis(self.deployment.redis.url()).stream(STREAM).start())?)
     }
 
     fn start_owner(&self) -> Result<Owner> {

@@ -29,11 +29,15 @@ const VALUE: [u8; 100] = {
 const SENT_AT: &str = "1800000000000000";
 /// The lowest acceptable rate, as a part of the rate of pipelined `XADD`.
 const MIN_RATIO: f64 = 0.35;
+/// The lowest acceptable rate of `rsc produce --count`, as a part of the rate of `redis-benchmark`.
+const MIN_COMMAND_RATIO: f64 = 0.6;
 
 #[derive(Clone, Copy, PartialEq)]
 enum Publisher {
     /// One pipeline of [`PUBLISH_BATCH`] commands at a time.
     Xadd,
+    /// The same commands on one stream, in pipelines of 100.
+    RedisBenchmark,
     /// Overlapping calls of `publish_batch`.
     Library {
         calls: usize,
@@ -43,8 +47,9 @@ enum Publisher {
     StandardInput,
 }
 
-const PUBLISHERS: [(&str, Publisher); 5] = [
+const PUBLISHERS: [(&str, Publisher); 6] = [
     ("Pipelined `XADD`", Publisher::Xadd),
+    ("`redis-benchmark`", Publisher::RedisBenchmark),
     ("`publish_batch`, one call of 1,000", Publisher::Library { calls: 1, messages: 1_000 }),
     ("`publish_batch`, four calls of 5,000", Publisher::Library { calls: 4, messages: 5_000 }),
     ("`rsc produce --count`", Publisher::Generated),
@@ -78,6 +83,7 @@ async fn measure(rsc: &Path, server: &RedisServer, target: &Target, messages: u6
             let (calls_before, started) = (server.call_count("evalsha"), Instant::now());
             match publisher {
                 Publisher::Xadd => pipeline(server, target, messages).await?,
+                Publisher::RedisBenchmark => redis_benchmark(server, target, messages)?,
                 Publisher::Library { calls, messages: size } => {
                     library(target, calls, size, messages).await?
                 }
@@ -92,11 +98,16 @@ async fn measure(rsc: &Path, server: &RedisServer, target: &Target, messages: u6
         }
     }
     let baseline = percentile(results[0].0.clone(), 50).max(1);
-    for ((name, _), (rates, script_calls)) in PUBLISHERS.into_iter().zip(results) {
+    let benchmark_rate = percentile(results[1].0.clone(), 50).max(1);
+    for ((name, publisher), (rates, script_calls)) in PUBLISHERS.into_iter().zip(results) {
         let (shards, rate) = (target.layout.shard_count, percentile(rates, 50));
         let per_call = messages.checked_div(script_calls).map(|count| count.to_string()).unwrap_or_default();
         println!("| {shards} | {name} | {rate} | {}% | {per_call} |", rate * 100 / baseline);
         targets::at_least(&format!("{name}, {shards} shards"), rate as f64 / baseline as f64, MIN_RATIO);
+        if publisher == Publisher::Generated {
+            let scenario = format!("{name} against `redis-benchmark`, {shards} shards");
+            targets::at_least(&scenario, rate as f64 / benchmark_rate as f64, MIN_COMMAND_RATIO);
+        }
     }
     Ok(())
 }
@@ -127,6 +138,18 @@ async fn pipeline(server: &RedisServer, target: &Target, messages: u64) -> Resul
         }
         pipeline.query_async::<Vec<String>>(&mut connection).await?;
     }
+    Ok(())
+}
+
+fn redis_benchmark(server: &RedisServer, target: &Target, messages: u64) -> Result<()> {
+    let key = key(KEYS - 1);
+    let mut command = Command::new("redis-benchmark");
+    command.args(["-p", &server.port().to_string(), "-n", &messages.to_string(), "-P", "100", "-q"]);
+    command.args(["XADD", &shard_key(&target.stream, 0), "NOMKSTREAM", "*"]);
+    command.args(["key", &key, "sequence", &messages.to_string(), "sent_at", SENT_AT]);
+    command.args([envelope::DATA, std::str::from_utf8(&VALUE)?, envelope::KEY, &key]);
+    let output = command.output().context("failed to start redis-benchmark")?;
+    ensure!(output.status.success(), "redis-benchmark failed: {}", String::from_utf8_lossy(&output.stderr));
     Ok(())
 }
 

@@ -1,11 +1,12 @@
-//! Measures `rsc consume --discard` on a backlog, against a plain `XREADGROUP` and `XACK` loop and
-//! optionally against another build.
+//! Measures `rsc consume --discard` on a backlog, against a plain `XREADGROUP` and `XACK` loop, the library, and
+//! optionally another build.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use redis::AsyncCommands;
 use redis::streams::{StreamInfoGroupsReply, StreamInfoStreamReply};
 use rsc_client::ConnectionSettings;
 use rsc_protocol::keys::shard_key;
@@ -16,8 +17,8 @@ use super::{GROUP, KEYS, Recorder, TIMEOUT, Target, connect, percentile};
 use crate::deployment::{Deployment, Server};
 use crate::{Program, targets};
 
-const STREAM: &str = "drain";
-const SHARDS: u32 = 12;
+const FEW_SHARDS: u32 = 12;
+const MANY_SHARDS: u32 = 256;
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Three keys per shard, each of which has a long backlog.
 const FEW_KEYS: u64 = 36;
@@ -28,7 +29,9 @@ const SLOW_CONCURRENCY: u32 = 16;
 /// Enough for the few keys to become busy early in the run.
 const SLOW_MESSAGES: u64 = 8_000;
 /// The lowest acceptable rate with an empty handler, as a part of the plain loop's.
-const MIN_RATIO: f64 = 0.7;
+const MIN_RATIO: f64 = 0.75;
+/// The lowest acceptable rate of the library, as a part of the command's.
+const MIN_LIBRARY_RATIO: f64 = 0.9;
 
 /// A backlog and the handler that drains it.
 #[derive(Clone, Copy)]
@@ -38,6 +41,22 @@ struct Case {
     handler_time: Duration,
     concurrency: u32,
     rounds: usize,
+}
+
+impl Case {
+    fn empty_handler(keys: u64, messages: u64) -> Self {
+        Case { keys, messages, handler_time: Duration::ZERO, concurrency: 1, rounds: ROUNDS }
+    }
+
+    fn slow_handler(keys: u64) -> Self {
+        Case {
+            keys,
+            messages: SLOW_MESSAGES,
+            handler_time: SLOW_HANDLER,
+            concurrency: SLOW_CONCURRENCY,
+            rounds: 1,
+        }
+    }
 }
 
 /// The stream that the contenders drain.
@@ -51,25 +70,24 @@ pub(crate) fn run(program: &Program, baseline: Option<&Path>, messages: u64) -> 
     let runtime = tokio::runtime::Runtime::new()?;
     let deployment = Deployment::start(Server::Coordinators(&program.rsc, 1))?;
     let server = RedisServer::start();
-    let shard_keys: Vec<String> = (0..SHARDS).map(|shard| shard_key(STREAM, shard)).collect();
-    let loops = vec![(server.url(), shard_keys.clone())];
-    let redis = ConnectionSettings::new(server.url());
-    let target =
-        runtime.block_on(Target::create(deployment.ports[0], STREAM.to_owned(), SHARDS, redis, loops))?;
-    let drain = Drain { server: &server, target, shard_keys };
+    let with_few_shards = vec![
+        Case::empty_handler(KEYS, messages),
+        Case::slow_handler(KEYS),
+        Case::empty_handler(FEW_KEYS, messages),
+        Case::slow_handler(FEW_KEYS),
+    ];
+    let with_many_shards = vec![Case::empty_handler(KEYS, messages)];
 
-    println!("| Handler | Keys | `rsc consume`, per second | Plain loop | Baseline |");
-    println!("| --- | ---: | ---: | ---: | ---: |");
-    for keys in [KEYS, FEW_KEYS] {
-        let empty = Case { keys, messages, handler_time: Duration::ZERO, concurrency: 1, rounds: ROUNDS };
-        let slow = Case {
-            keys,
-            messages: SLOW_MESSAGES,
-            handler_time: SLOW_HANDLER,
-            concurrency: SLOW_CONCURRENCY,
-            rounds: 1,
-        };
-        for case in [empty, slow] {
+    println!("| Handler | Shards | Keys | `rsc consume`, per second | Plain loop | Library | Baseline |");
+    println!("| --- | ---: | ---: | ---: | ---: | ---: | ---: |");
+    for (shards, cases) in [(FEW_SHARDS, with_few_shards), (MANY_SHARDS, with_many_shards)] {
+        let stream = format!("drain-{shards}");
+        let shard_keys: Vec<String> = (0..shards).map(|shard| shard_key(&stream, shard)).collect();
+        let loops = vec![(server.url(), shard_keys.clone())];
+        let redis = ConnectionSettings::new(server.url());
+        let target = runtime.block_on(Target::create(deployment.ports[0], stream, shards, redis, loops))?;
+        let drain = Drain { server: &server, target, shard_keys };
+        for case in cases {
             println!("{}", runtime.block_on(drain.row(case, &program.rsc, baseline))?);
         }
     }
@@ -81,6 +99,7 @@ impl Drain<'_> {
     async fn row(&self, case: Case, rsc: &Path, baseline: Option<&Path>) -> Result<String> {
         let mut rates = Vec::new();
         let mut plain_rates = Vec::new();
+        let mut library_rates = Vec::new();
         let mut baseline_rates = Vec::new();
         for _ in 0..case.rounds {
             rates.push(self.command_rate(case, rsc).await?);
@@ -88,24 +107,31 @@ impl Drain<'_> {
                 baseline_rates.push(self.command_rate(case, baseline).await?);
             }
             if case.handler_time.is_zero() {
-                plain_rates.push(self.plain_rate(case).await?);
+                for (rates, is_plain) in [(&mut plain_rates, true), (&mut library_rates, false)] {
+                    rates.push(self.reader_rate(case, is_plain).await?);
+                }
             }
         }
-        let rate = percentile(rates, 50);
-        if case.handler_time.is_zero() {
-            let ratio = rate as f64 / percentile(plain_rates.clone(), 50) as f64;
-            targets::at_least(&format!("`rsc consume` on a backlog of {} keys", case.keys), ratio, MIN_RATIO);
+        let [rate, plain_rate, library_rate, baseline_rate] =
+            [rates, plain_rates, library_rates, baseline_rates].map(|rates| percentile(rates, 50));
+        let Case { handler_time, keys, .. } = case;
+        let shards = self.shard_keys.len();
+        if handler_time.is_zero() {
+            let backlog = format!("a backlog of {keys} keys in {shards} shards");
+            targets::at_least(
+                &format!("`rsc consume` on {backlog}"),
+                rate as f64 / plain_rate as f64,
+                MIN_RATIO,
+            );
+            let library_ratio = library_rate as f64 / rate as f64;
+            targets::at_least(&format!("The library on {backlog}"), library_ratio, MIN_LIBRARY_RATIO);
         }
-        let compare = |other_rates: Vec<u64>| match percentile(other_rates, 50) {
+        let compare = |other_rate: u64| match other_rate {
             0 => String::new(),
             other => format!("{}% of {other}", rate * 100 / other),
         };
-        let Case { handler_time, keys, .. } = case;
-        Ok(format!(
-            "| {handler_time:?} | {keys} | {rate} | {} | {} |",
-            compare(plain_rates),
-            compare(baseline_rates)
-        ))
+        let comparisons = [plain_rate, library_rate, baseline_rate].map(compare).join(" | ");
+        Ok(format!("| {handler_time:?} | {shards} | {keys} | {rate} | {comparisons} |"))
     }
 
     async fn publish(&self, case: Case) -> Result<()> {
@@ -113,9 +139,10 @@ impl Drain<'_> {
         publish_batches(&self.target.producer, case.messages, case.keys).await
     }
 
-    async fn plain_rate(&self, case: Case) -> Result<u64> {
+    /// Runs the plain loop or the library in this process.
+    async fn reader_rate(&self, case: Case, is_plain: bool) -> Result<u64> {
         self.publish(case).await?;
-        let reader = self.target.start(true, &Recorder::new()).await?;
+        let reader = self.target.start(is_plain, &Recorder::new()).await?;
         let rate = drain_rate(self.server, &self.shard_keys, case.messages).await?;
         self.target.finish(reader).await?;
         Ok(rate)
@@ -125,7 +152,14 @@ impl Drain<'_> {
     async fn command_rate(&self, case: Case, rsc: &Path) -> Result<u64> {
         self.publish(case).await?;
         let mut command = Command::new(rsc);
-        command.args(["consume", STREAM, GROUP, "--discard", "--count", &case.messages.to_string()]);
+        command.args([
+            "consume",
+            &self.target.stream,
+            GROUP,
+            "--discard",
+            "--count",
+            &case.messages.to_string(),
+        ]);
         command.args(["--handler-delay", &format!("{}ms", case.handler_time.as_millis())]);
         command.args(["--concurrency", &case.concurrency.to_string()]);
         command.args(["--coordinator", &self.target.coordinator, "--redis-url", &self.server.url()]);
@@ -146,21 +180,30 @@ async fn drain_rate(server: &RedisServer, keys: &[String], messages: u64) -> Res
         read_streams.xinfo_stream(key);
         read_groups.xinfo_groups(key);
     }
-    let streams: Vec<StreamInfoStreamReply> = read_streams.query_async(&mut connection).await?;
     let deadline = Instant::now() + TIMEOUT;
-    let mut started = None;
+    let started = loop {
+        let asked_at = Instant::now();
+        ensure!(asked_at < deadline, "timed out waiting for the first read");
+        let replies: Vec<StreamInfoGroupsReply> = read_groups.query_async(&mut connection).await?;
+        if replies.iter().flat_map(|reply| &reply.groups).any(|group| group.last_delivered_id != "0-0") {
+            break asked_at;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    };
+    let streams: Vec<StreamInfoStreamReply> = read_streams.query_async(&mut connection).await?;
+    let mut undrained: Vec<_> = keys.iter().zip(streams).collect();
     loop {
         ensure!(Instant::now() < deadline, "timed out draining {messages} messages");
-        let replies: Vec<StreamInfoGroupsReply> = read_groups.query_async(&mut connection).await?;
-        let mut is_drained = true;
-        for (stream, reply) in streams.iter().zip(&replies) {
+        // Asking about every shard each time would take Redis's time from the reader.
+        while let Some((key, stream)) = undrained.last() {
+            let reply: StreamInfoGroupsReply = connection.xinfo_groups(key).await?;
             let group = reply.groups.first().context("a shard has no consumer group")?;
-            if group.last_delivered_id != "0-0" {
-                started.get_or_insert_with(Instant::now);
+            if group.last_delivered_id != stream.last_generated_id || group.pending > 0 {
+                break;
             }
-            is_drained &= group.last_delivered_id == stream.last_generated_id && group.pending == 0;
+            undrained.pop();
         }
-        if let Some(started) = started.filter(|_| is_drained) {
+        if undrained.is_empty() {
             return Ok((messages as f64 / started.elapsed().as_secs_f64()) as u64);
         }
         tokio::time::sleep(POLL_INTERVAL).await;

@@ -5,6 +5,7 @@
 
 pub(crate) mod bulk;
 pub(crate) mod drain;
+pub(crate) mod idle_neighbor;
 mod publishing;
 pub(crate) mod replicas;
 
@@ -19,6 +20,7 @@ use rsc_client::Credentials;
 use rsc_client::consumer::{BoxError, Consumer, Message};
 use rsc_client::producer::Producer;
 use rsc_client::{ConnectionSettings, RedisMode};
+use rsc_protocol::envelope;
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::ordering::ShardLayout;
 use rsc_protocol::routing::ProducerRouting;
@@ -216,7 +218,7 @@ impl Target {
         let builder = builder.redis(self.redis.clone()).stream(&self.stream).group(GROUP);
         let builder = builder.concurrency(1).retry_for(Duration::from_secs(60 * 60));
         let handler = move |message: Message| {
-            recorder.count(message.fields());
+            recorder.count(message.field("sent"));
             std::future::ready(Ok::<(), BoxError>(()))
         };
         Ok(Reader::Library(builder.start(handler).await?))
@@ -264,7 +266,7 @@ async fn plain_loop(
         for (key, entries) in streams {
             acks.cmd("XACK").arg(key).arg(GROUP);
             for (id, fields) in entries {
-                recorder.count(&fields);
+                recorder.count(envelope::field(&fields, "sent"));
                 acks.arg(id);
             }
         }
@@ -286,8 +288,9 @@ impl Recorder {
         u64::try_from(self.origin.elapsed().as_micros()).unwrap_or(u64::MAX)
     }
 
-    fn count(&self, fields: &[(Vec<u8>, Vec<u8>)]) {
-        if let Some((_, sent)) = fields.first().filter(|(name, _)| name == b"sent")
+    /// Counts a message that has this value in the field `sent`.
+    fn count(&self, sent: Option<&[u8]>) {
+        if let Some(sent) = sent
             && let Ok(sent) = String::from_utf8_lossy(sent).parse()
             && let Ok(mut latencies) = self.latencies_us.lock()
         {
