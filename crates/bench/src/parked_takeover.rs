@@ -103,7 +103,7 @@ fn measure(options: &Options, size: usize) -> Result<()> {
     }
 
     let started = Instant::now();
-    setup.run_rsc(&["scale", STREAM, "--shards", &(options.shards * RESIZE_FACTOR).to_string(), "--yes"])?;
+    setup.run_rsc(&["scale", STREAM, &(options.shards * RESIZE_FACTOR).to_string(), "--yes"])?;
     setup.pass_healthy_keys(&setup.start_producer()?, &mut owner, "resized")?;
     let wait = started.elapsed();
     println!("| {size} B | Resize | {wait:.2?} | | | |");

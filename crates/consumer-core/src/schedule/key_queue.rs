@@ -188,6 +188,9 @@ impl KeyQueue {
     /// Adds a parked message. One that was claimed late goes before the newer ones, which the gate may be
     /// holding because of it.
     fn insert_parked(&mut self, parked: Parked) {
+        if self.parked.back().is_none_or(|last| last.id < parked.id) {
+            return self.parked.push_back(parked);
+        }
         let index = self.parked.partition_point(|other| other.id < parked.id);
         self.parked.insert(index, parked);
     }

@@ -30,6 +30,8 @@ pub struct Shard {
     pub dead_letters: Vec<usize>,
     /// The messages that were looked up one by one.
     pub lookups: usize,
+    /// The requests that have loaded pending messages.
+    pub claims: usize,
 }
 
 pub struct Pending {
@@ -92,6 +94,7 @@ impl Shard {
                 Reply::Pending(ids.iter().filter_map(|id| self.row(*id, now)).collect())
             }
             Request::Claim(messages) => {
+                self.claims += 1;
                 Reply::Entries(self.claim(messages, name, now).into_iter().map(|id| self.entry(id)).collect())
             }
             Request::StoreAttempts(messages) => {

@@ -20,6 +20,9 @@ use crate::schedule::FetchPlan;
 
 const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
 const MAX_BACKOFF: Duration = Duration::from_secs(2);
+/// The pause after a fetch that has filled the memory for retries. Without it, each retry that ends would get
+/// one request to store its result, and another to load a single message in its place.
+const LINGER: Duration = Duration::from_millis(10);
 
 #[derive(Debug)]
 pub(super) struct Fetcher {
@@ -118,7 +121,11 @@ impl Fetcher {
                 Ok(Some(fetched)) => {
                     context.update_shard(|shard| shard.finish_fetch(plan, fetched));
                     context.release_memory(Task::Fetcher);
-                    self.state = State::Idle;
+                    self.state = if plan.fills_retry_pool() {
+                        State::BackingOff { until: context.now + LINGER }
+                    } else {
+                        State::Idle
+                    };
                     self.backoff.reset();
                     self.max_messages = (self.max_messages * 2).min(context.settings().read_ahead);
                 }

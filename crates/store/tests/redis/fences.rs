@@ -194,6 +194,23 @@ async fn scan_lists_pending_and_undelivered_messages_in_pages() {
 }
 
 #[tokio::test]
+async fn scan_lists_exactly_the_pending_messages_around_a_gap() {
+    let (server, store) = setup();
+    for number in 1..=40 {
+        server.exec(&["XADD", KEY, &id(number).to_string(), "rsc-key", "a"]);
+    }
+    deliver(&server, 35);
+    server.exec(&["XDEL", KEY, "12-0", "35-0"]);
+    server.exec(&["XACK", KEY, "g", "22-0", "23-0"]);
+    // The start moves the gaps through every position of a read.
+    for after in 0..35 {
+        let page = scan(&store, ScanRequest::Pending { after: id(after), limit: 500 }).await;
+        let expected: Vec<u64> = (after + 1..35).filter(|number| ![12, 22, 23].contains(number)).collect();
+        assert_eq!((ids(&page), page.resume_after), (expected, None));
+    }
+}
+
+#[tokio::test]
 async fn scan_ends_a_page_after_a_large_message() {
     let (server, store) = setup();
     server.exec(&["XADD", KEY, "1-0", "payload", &"x".repeat(2 << 20), "rsc-key", "a"]);

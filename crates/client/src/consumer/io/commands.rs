@@ -23,6 +23,9 @@ use crate::consumer::entries;
 const MAX_ERROR_LENGTH: usize = 1_024;
 /// The most IDs in one command of a script, because Lua cannot unpack more than about 8,000 values.
 const MAX_IDS_PER_COMMAND: usize = 512;
+/// The room that a command starts with. Each retry sends several, which would otherwise grow step by step.
+const TYPICAL_ARGUMENTS: usize = 16;
+const TYPICAL_COMMAND_BYTES: usize = 256;
 
 /// The names that a consumer's commands for one shard have.
 #[derive(Clone, Debug)]
@@ -51,8 +54,8 @@ impl Commands {
 
     /// Starts a command of the form `NAME key group`.
     pub(crate) fn on_group(&self, name: &str) -> Cmd {
-        let mut command = ::redis::cmd(name);
-        command.arg(&self.shard).arg(self.group.consumer_group());
+        let mut command = Cmd::with_capacity(TYPICAL_ARGUMENTS, TYPICAL_COMMAND_BYTES);
+        command.arg(name).arg(&self.shard).arg(self.group.consumer_group());
         command
     }
 

@@ -60,6 +60,11 @@ pub(crate) struct FetchRequest {
 }
 
 impl FetchPlan {
+    /// Returns whether more retries are due than their pool has room for.
+    pub(crate) fn fills_retry_pool(&self) -> bool {
+        self.pool == Pool::Retry && self.lacks_memory
+    }
+
     fn add(&mut self, queue_id: QueueId, parked: &Parked) {
         self.messages.push(FetchRequest { queue_id, id: parked.id, attempts: parked.attempts() });
         self.bytes += parked.size();

@@ -52,6 +52,19 @@ fn other_keys_go_on_beside_a_hundred_thousand_postponed_ones() {
 }
 
 #[test]
+fn retries_beyond_the_memory_share_their_fetches_and_keep_the_handlers_working() {
+    const KEYS: usize = 5_000;
+    let end = |_, deliveries| if deliveries == 1 { End::Failure } else { End::Success };
+    let mut options = Options::with(|settings| settings.max_buffer_bytes = 2 << 20);
+    options.shards_per_stream = 4;
+    let mut service = Service::start(options, (0..KEYS).map(|key| Message { end, ..Message::failing(key) }));
+    service.run_until(|service| service.shards.iter().all(|shard| shard.acknowledged.len() == KEYS / 4));
+    let fetches: usize = service.shards.iter().map(|shard| shard.claims).sum();
+    assert!(fetches < KEYS / 15, "{fetches} fetches in {:?}", service.now);
+    assert!(service.now < 1_100 * MILLISECOND, "{:?}", service.now);
+}
+
+#[test]
 fn hundreds_of_prime_suspects_end_one_after_another_beside_other_keys() {
     let jobs = (0..300).map(|key| Message::healthy(key, 2 * SECOND));
     let options = Options::with(|settings| settings.concurrency = 320);
