@@ -134,7 +134,7 @@ fn apply(step: &mut Step<'_>, sessions: &mut Sessions, calls: &mut Calls, event:
             step.consumer.scheduler.set_concurrency(handlers);
         }
         Event::ShardLost { shard } => sessions.lose(step, shard),
-        Event::Suspended => sessions.iter_mut().for_each(|session| session.cancel_handlers(step)),
+        Event::Suspended => sessions.iter_mut().for_each(|session| session.abandon_handlers(step)),
         // The first reason to stop is the one that counts.
         Event::StopRequested | Event::ApplicationCrashed if step.consumer.stopping_since.is_some() => {}
         Event::StopRequested => {

@@ -42,7 +42,8 @@ pub enum Event<'a> {
     ShardLost {
         shard: u32,
     },
-    /// The application has suspended the consumer, and wants the calls of all drains cancelled.
+    /// The application has suspended the consumer, and wants the calls of all drains cancelled. They retain
+    /// no keys, because the application may be frozen.
     Suspended,
     /// The application has asked the consumer to stop. The member's shards are revoked separately.
     StopRequested,

@@ -102,8 +102,7 @@ impl Drain {
         let membership = &context.consumer.membership;
         // If Redis fails, the shard's other keys must not wait longer than after a crash.
         let is_failing = |handoff: &Handoff| context.now >= handoff.began_at + membership.lease;
-        self.lacks_redis
-            || self.handoff.as_ref().is_some_and(is_failing)
+        self.handoff.as_ref().is_some_and(is_failing)
             || context.now >= self.since.saturating_add(membership.max_drain_time())
     }
 

@@ -199,7 +199,16 @@ impl Session {
             }
         }
         if obstacle.is_some() {
-            context.cancel_handlers();
+            self.abandon_handlers(step);
+        }
+    }
+
+    /// Like [`Self::cancel_handlers`], and lets their keys move on even if the calls do not end.
+    pub(super) fn abandon_handlers(&mut self, step: &mut Step<'_>) {
+        let mut context = self.context(step);
+        context.cancel_handlers();
+        if context.lease().cancelled_at.is_some() {
+            context.give_up_overdue_calls();
         }
     }
 

@@ -456,6 +456,24 @@ fn overdue_call_does_not_keep_its_shard_if_redis_is_unusable() {
 }
 
 #[test]
+fn overdue_call_of_a_suspended_consumer_does_not_retain_its_key() {
+    for was_retained in [false, true] {
+        let mut world = World { handoff_wait: Some(SECOND), ..World::default() };
+        let consumer = world.start("a");
+        let overdue = world.time_out(consumer);
+        world.handle(consumer, Event::CancellationDelivered(overdue.call));
+        let obstacle = (!was_retained).then_some(Obstacle::Suspension);
+        world.handle(consumer, Event::ShardRevoked { shard: 0, obstacle });
+        assert!(releases(&world.wait(consumer, 2 * SECOND)));
+        assert_eq!(world.consumers[&consumer].core.has_retained_keys(), was_retained);
+
+        world.handle(consumer, Event::Suspended);
+        world.wait(consumer, 2 * SECOND);
+        assert!(!world.consumers[&consumer].core.has_retained_keys());
+    }
+}
+
+#[test]
 fn drain_timeout_defaults_to_the_handler_timeout_with_handoff_wait() {
     let default = Settings::default();
     assert_eq!(default.drain_timeout(), 20 * SECOND);

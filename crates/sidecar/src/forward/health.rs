@@ -207,6 +207,14 @@ impl HealthCheck {
         }
         let sent_at = Instant::now();
         let result = request.send().await;
+        let has_timed_out = match &result {
+            // A proxy's timeout can be shorter than the check's.
+            Ok(response) => response.status() == StatusCode::GATEWAY_TIMEOUT,
+            Err(error) => error.is_timeout(),
+        };
+        if has_timed_out {
+            return if self.is_busy(sent_at) { Outcome::Busy } else { Outcome::TimedOut };
+        }
         if result.is_ok() {
             *self.answered_at.lock() = Instant::now();
         }
@@ -217,8 +225,6 @@ impl HealthCheck {
                 Outcome::Up
             }
             Ok(response) => Outcome::Down(format!("HTTP {}", response.status().as_u16())),
-            Err(error) if error.is_timeout() && self.is_busy(sent_at) => Outcome::Busy,
-            Err(error) if error.is_timeout() => Outcome::TimedOut,
             Err(error) => Outcome::Down(root_cause(error)),
         }
     }
@@ -241,6 +247,7 @@ impl HealthCheck {
 
 #[cfg(test)]
 mod tests {
+    use std::io::{Read, Write};
     use std::net::TcpListener;
 
     use super::*;
@@ -282,6 +289,22 @@ mod tests {
         *health.answered_at.lock() -= MAX_SILENCE;
         health.check().await;
         assert!(health.error().is_some() && health.is_frozen());
+    }
+
+    #[tokio::test]
+    async fn timeout_of_a_proxy_is_no_answer() {
+        let (listener, silent) = silent_application();
+        let health = HealthCheck::with_timeout(silent.url, None, MAX_SILENCE).unwrap();
+        let proxy = std::thread::spawn(move || {
+            let (mut socket, _) = listener.accept().unwrap();
+            assert_ne!(socket.read(&mut [0; 1_024]).unwrap(), 0);
+            socket.write_all(b"HTTP/1.1 504 Gateway Timeout\r\ncontent-length: 0\r\n\r\n").unwrap();
+        });
+        let _still_running = health.start_delivery();
+        *health.answered_at.lock() -= MAX_SILENCE;
+        health.check().await;
+        proxy.join().unwrap();
+        assert!(health.is_frozen());
     }
 
     #[tokio::test]

@@ -304,7 +304,8 @@ impl Reader {
         let mut after = None;
         // The reader does not wait for this change.
         self.interest.send_if_modified(|interest| {
-            after = interest.after.or(interest.woken_by.take());
+            let woken_by = interest.woken_by.take();
+            after = interest.after.or(woken_by);
             interest.is_watched = after.is_some();
             false
         });
