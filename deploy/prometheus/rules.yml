@@ -158,7 +158,7 @@ groups:
           unless on (stream, group) rsc_group_healthy == 0
           unless on () rsc:consumer_outage
         for: 1m
-        keep_firing_for: 1m
+        keep_firing_for: 2m
         labels:
           severity: critical
         annotations:

@@ -80,22 +80,22 @@ tests:
           - { labels: '{alertname="RscMessagesNotFlowing",kind="STALLED",severity="critical"}', value: 1 }
           - { labels: '{alertname="RscLagHigh",severity="critical"}', value: 1 }
   # Incidents at 5m, one in each group, beside keys that always fail. The coordinator's simulation of alarms
-  # checks that they cause these problems. A deploy at 10m interrupts each error for 45 s.
+  # checks that they cause these problems. A deploy at 10m interrupts each error for 90 s.
   - interval: 15s
     input_series:
       - *up
-      - { series: 'rsc_group_problem{instance="a",stream="orders",group="bad-release",kind="FAILING",severity="WARNING"}', values: '1x25 stale _x13 1x2 stale' }
-      - { series: 'rsc_group_problem{instance="a",stream="orders",group="bad-release",kind="FAILING",severity="ERROR"}', values: '_x26 1x13 stale _x2 1x37' }
-      - { series: 'rsc_group_problem{instance="a",stream="orders",group="most-keys-fail",kind="FAILING",severity="WARNING"}', values: '1x25 stale _x13 1x2 stale' }
-      - { series: 'rsc_group_problem{instance="a",stream="orders",group="most-keys-fail",kind="FAILING",severity="ERROR"}', values: '_x26 1x13 stale _x2 1x37' }
-      - { series: 'rsc_group_problem{instance="a",stream="orders",group="half-dead-lettered",kind="FAILING",severity="WARNING"}', values: '1x25 stale _x13 1x2 stale' }
-      - { series: 'rsc_group_problem{instance="a",stream="orders",group="half-dead-lettered",kind="FAILING",severity="ERROR"}', values: '_x26 1x13 stale _x2 1x37' }
-      - { series: 'rsc_group_problem{instance="a",stream="orders",group="one-broken-consumer",kind="FAILING",severity="WARNING"}', values: '1x25 stale _x13 1x2 stale' }
-      - { series: 'rsc_group_problem{instance="a",stream="orders",group="one-broken-consumer",kind="FAILING",severity="ERROR"}', values: '_x26 1x13 stale _x2 1x37' }
+      - { series: 'rsc_group_problem{instance="a",stream="orders",group="bad-release",kind="FAILING",severity="WARNING"}', values: '1x25 stale _x13 1x5 stale' }
+      - { series: 'rsc_group_problem{instance="a",stream="orders",group="bad-release",kind="FAILING",severity="ERROR"}', values: '_x26 1x13 stale _x5 1x34' }
+      - { series: 'rsc_group_problem{instance="a",stream="orders",group="most-keys-fail",kind="FAILING",severity="WARNING"}', values: '1x25 stale _x13 1x5 stale' }
+      - { series: 'rsc_group_problem{instance="a",stream="orders",group="most-keys-fail",kind="FAILING",severity="ERROR"}', values: '_x26 1x13 stale _x5 1x34' }
+      - { series: 'rsc_group_problem{instance="a",stream="orders",group="half-dead-lettered",kind="FAILING",severity="WARNING"}', values: '1x25 stale _x13 1x5 stale' }
+      - { series: 'rsc_group_problem{instance="a",stream="orders",group="half-dead-lettered",kind="FAILING",severity="ERROR"}', values: '_x26 1x13 stale _x5 1x34' }
+      - { series: 'rsc_group_problem{instance="a",stream="orders",group="one-broken-consumer",kind="FAILING",severity="WARNING"}', values: '1x25 stale _x13 1x5 stale' }
+      - { series: 'rsc_group_problem{instance="a",stream="orders",group="one-broken-consumer",kind="FAILING",severity="ERROR"}', values: '_x26 1x13 stale _x5 1x34' }
       - { series: 'rsc_group_problem{instance="a",stream="orders",group="all-declined",kind="FAILING",severity="WARNING"}', values: '1x80' }
-      - { series: 'rsc_group_problem{instance="a",stream="orders",group="all-declined",kind="DECLINING",severity="ERROR"}', values: '_x26 1x13 stale _x2 1x37' }
+      - { series: 'rsc_group_problem{instance="a",stream="orders",group="all-declined",kind="DECLINING",severity="ERROR"}', values: '_x26 1x13 stale _x5 1x34' }
       - { series: 'rsc_group_problem{instance="a",stream="orders",group="all-hang",kind="FAILING",severity="WARNING"}', values: '1x80' }
-      - { series: 'rsc_group_problem{instance="a",stream="orders",group="all-hang",kind="STALLED",severity="ERROR"}', values: '_x26 1x13 stale _x2 1x37' }
+      - { series: 'rsc_group_problem{instance="a",stream="orders",group="all-hang",kind="STALLED",severity="ERROR"}', values: '_x26 1x13 stale _x5 1x34' }
     promql_expr_test:
       - expr: &pages count by (group, kind) (ALERTS{severity="critical", alertstate="firing"})
         eval_time: 7m30s
@@ -106,7 +106,7 @@ tests:
           - { labels: '{group="one-broken-consumer",kind="FAILING"}', value: 1 }
           - { labels: '{group="all-declined",kind="DECLINING"}', value: 1 }
           - { labels: '{group="all-hang",kind="STALLED"}', value: 1 }
-      - { expr: *pages, eval_time: 11m, exp_samples: *one_page_each }
+      - { expr: *pages, eval_time: 12m, exp_samples: *one_page_each }
   # Every message is declined.
   - interval: 15s
     input_series:

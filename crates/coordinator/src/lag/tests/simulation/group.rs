@@ -9,7 +9,8 @@ pub(super) const MEMBERS: usize = 3;
 const SHARDS_PER_MEMBER: usize = 2;
 const SHARDS: usize = MEMBERS * SHARDS_PER_MEMBER;
 const SAMPLE_SECONDS: u64 = 5;
-/// The `for` of `RscMessagesNotFlowing`, which is also its `keep_firing_for`.
+/// The `for` of `RscMessagesNotFlowing`. An error may also lapse for this long, which leaves the rest of the
+/// alert's `keep_firing_for` for slow restarts and scrapes.
 const ALERT_SECONDS: u64 = 60;
 
 /// A consumer group and its coordinator. All times are in seconds.
