@@ -1,5 +1,5 @@
 //! Judges a key by its latest calls: whether it is harmed, and whether its backlog shrinks (protocol:
-//! "Reports").
+//! "Harmed keys" and "Reports").
 
 use std::time::Duration;
 

@@ -21,11 +21,13 @@ use crate::schedule::{HARMED_AFTER, Harm, QueueId, Scheduler};
 /// How long a key counts, once it has had the time to become harmed. It is less than the minute for which an
 /// error has to last to page, so that a single burst of failures amid healthy traffic does not.
 const COUNTS_FOR: Duration = Duration::from_secs(45);
-/// With thin traffic, other keys make up this number. The ten keys of an outage are over a quarter of it.
+/// The fewest keys that the share is taken from. With thin traffic, new and expired keys make up this number.
+/// It is low enough that ten harmed keys, the minimum for an outage, are over a quarter.
 const MIN_KEYS: usize = 36;
 /// With more keys than this, only half as many hashes are watched.
 const MAX_KEYS: usize = 1_024;
-/// With fewer unexpired keys than this, twice as many hashes are watched. Expired keys fill only this number.
+/// With fewer unexpired keys than this, twice as many hashes are watched. An expired key is kept only
+/// while it is among this many newest keys.
 const FEW_KEYS: usize = MAX_KEYS / 4;
 /// A dead letter stops counting after this time, because its key may never have another message.
 const DEAD_LETTER_COUNTS_FOR: Duration = Duration::from_secs(15 * 60);
