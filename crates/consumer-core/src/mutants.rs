@@ -47,6 +47,12 @@ pub enum Mutant {
     MixRetries,
     /// A free handler never waits for a read or fetch.
     NeverWait,
+    /// A new message passes the earlier ones of its key while that is deferred.
+    PassDeferred,
+    /// Tenants get equally many calls, however long those take.
+    TenantsShareCalls,
+    /// The tenant with the fewest running keys always goes first.
+    FewestRunningAlone,
 
     /// A message starts although its epoch is above the watermark.
     WatermarkIgnored,

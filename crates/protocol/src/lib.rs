@@ -57,6 +57,7 @@ pub mod search;
 pub mod selection;
 mod shard_set;
 pub mod streams;
+pub mod tenants;
 pub mod time;
 pub mod will;
 

@@ -9,6 +9,7 @@ use crate::key_operations::SkippedBacklog;
 use crate::monitoring::{EntryId, FieldText};
 use crate::search::MessageRef;
 use crate::selection::{ErrorCount, Selection};
+use crate::tenants::TenantReport;
 
 /// The field of a mailbox that has the owner's [`ShardReport`].
 pub const REPORT_FIELD: &str = "report";
@@ -67,6 +68,9 @@ pub struct ShardReport {
     /// that message keeps changing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub queued_id: Option<EntryId>,
+    /// Present if the owner shares its handlers between tenants, and one of them has a backlog.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tenants: Option<TenantReport>,
     /// How far the owner's key list can be relied on. With this field, it promises to follow requests.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key_list: Option<Coverage>,
@@ -203,6 +207,9 @@ impl ShardReport {
 
     /// Applies the limits on the number of keys and on their texts.
     fn truncate(&mut self) {
+        if let Some(name) = self.tenants.as_mut().and_then(|tenants| tenants.largest.as_mut()) {
+            *name = shorten_key(&name.0);
+        }
         self.keys.truncate(MAX_REPORTED_KEYS);
         for row in &mut self.keys {
             row.state = row.state.as_stored();

@@ -1,5 +1,9 @@
 //! The identifiers by which the parts of the core and its driver refer to each other.
 
+use std::num::NonZeroU32;
+
+use rsc_protocol::hash::key_hash;
+
 use rsc_protocol::monitoring::EntryId;
 
 /// Identifies a consumer within its process.
@@ -54,4 +58,18 @@ pub(crate) enum Task {
     StopNotice,
     /// Stores the result of this message before it returns to its queue.
     Completion(EntryId),
+}
+
+/// The hash of a tenant's name. A collision only makes two tenants share their turns.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct TenantId(NonZeroU32);
+
+impl TenantId {
+    pub(crate) fn of(name: &[u8]) -> Self {
+        TenantId(NonZeroU32::new(key_hash(name)).unwrap_or(NonZeroU32::MIN))
+    }
+
+    pub(crate) fn name_hash(self) -> u32 {
+        self.0.get()
+    }
 }

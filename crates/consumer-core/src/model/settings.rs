@@ -40,6 +40,7 @@ pub struct Settings {
     pub concurrency: u32,
     pub order: Order,
     pub key_field: Option<String>,
+    pub tenant_separator: Option<String>,
     /// The number of messages that a shard normally reads ahead.
     pub read_ahead: usize,
     /// The number of messages that a shard may read ahead while handlers are idle for lack of other keys.
@@ -70,6 +71,7 @@ impl Default for Settings {
             concurrency: 1,
             order: Order::default(),
             key_field: None,
+            tenant_separator: None,
             read_ahead: 128,
             max_buffered: 10_000,
             max_buffer_bytes: 64 << 20,

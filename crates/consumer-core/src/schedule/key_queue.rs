@@ -18,6 +18,8 @@ use super::lane::Lane;
 use super::ledger::Ledger;
 use super::retained_call::RetainedCall;
 use super::slot::{Disposition, FailedMessage, Failure, Parked, Pool, Slot, StoredCount};
+use super::tenant_lane::Place;
+use crate::model::ids::TenantId;
 use crate::model::watermarks::Admission;
 
 /// A key is *busy* once its unbroken backlog has used this much handler time.
@@ -43,9 +45,33 @@ pub(super) enum NextStep {
     Join(Lane, EntryId),
 }
 
+/// The work of one key or tenant that waits only for its payload or a handler, and has not failed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Demand {
+    pub(super) messages: usize,
+    /// The keys that count towards the tenant's window, because they are neither busy nor declined.
+    pub(super) window_keys: usize,
+    /// The size of those keys' first messages.
+    pub(super) window_bytes: usize,
+}
+
+impl Demand {
+    /// Updates a sum of which one part has changed.
+    pub(super) fn replace_part(&mut self, former: Demand, new: Demand) {
+        self.messages = self.messages - former.messages + new.messages;
+        self.window_keys = self.window_keys - former.window_keys + new.window_keys;
+        self.window_bytes = self.window_bytes - former.window_bytes + new.window_bytes;
+    }
+}
+
 #[derive(Debug)]
 pub(super) struct KeyQueue {
     state: KeyState,
+    pub(super) tenant: Option<TenantId>,
+    /// The demand that the buffer has counted for this queue in that of its tenant.
+    pub(super) counted_demand: Demand,
+    /// Whether the key waits in [`Lane::Tenant`], except for retries. It lasts until the queue is empty.
+    is_in_tenant_lane: bool,
     /// The pool in whose list of queues to fetch for the buffer has put this one.
     pub(super) listed_in: Option<Pool>,
     /// The pool among whose [windows](super::ledger::Usage::windows) the buffer has counted this one's.
@@ -82,6 +108,9 @@ impl KeyQueue {
     pub(super) fn new(has_key: bool, backlog_time: Duration) -> Self {
         KeyQueue {
             state: KeyState::Queued(Wait::Payload),
+            tenant: None,
+            counted_demand: Demand::default(),
+            is_in_tenant_lane: false,
             listed_in: None,
             counted_in: None,
             is_changed: false,
@@ -185,6 +214,50 @@ impl KeyQueue {
         self.insert_parked(parked);
     }
 
+    /// Takes in the messages of a key that was deferred.
+    pub(super) fn push_deferred(&mut self, messages: Vec<Parked>) {
+        self.parked.extend(messages);
+        self.window = 1;
+        self.move_to_tenant_lane();
+    }
+
+    /// Has the key share its tenant's turns from now on, if it is about to choose its lane.
+    pub(super) fn move_to_tenant_lane(&mut self) {
+        if self.state.wait() == Some(Wait::Payload) || self.state.is_held() {
+            self.is_in_tenant_lane = true;
+            self.is_fresh = false;
+        }
+    }
+
+    pub(super) fn is_in_tenant_lane(&self) -> bool {
+        self.is_in_tenant_lane
+    }
+
+    /// Returns where a key that is ready waits within [`Lane::Tenant`].
+    pub(super) fn place(&self) -> Option<Place> {
+        let lane = if self.counts_towards_window() { Lane::Fresh } else { Lane::Backlog };
+        Some(Place { tenant: self.tenant?, lane })
+    }
+
+    fn counts_towards_window(&self) -> bool {
+        !self.is_busy() && self.pool() != Pool::Retry
+    }
+
+    pub(super) fn demand(&self) -> Demand {
+        let is_waiting = matches!(self.state.wait(), Some(Wait::Payload | Wait::Handler(_)));
+        if !is_waiting || self.last_attempt() == LastAttempt::Failed {
+            return Demand::default();
+        }
+        let first_size = match self.slots.front() {
+            Some(slot) => Some(slot.entry.size),
+            None => self.parked.front().map(Parked::size),
+        };
+        match first_size.filter(|_| self.counts_towards_window()) {
+            Some(window_bytes) => Demand { messages: self.len(), window_keys: 1, window_bytes },
+            None => Demand { messages: self.len(), ..Demand::default() },
+        }
+    }
+
     /// Adds a parked message. One that was claimed late goes before the newer ones, which the gate may be
     /// holding because of it.
     fn insert_parked(&mut self, parked: Parked) {
@@ -216,7 +289,13 @@ impl KeyQueue {
             Some(slot) => slot.is_repeated(),
             None => self.parked.front().is_some_and(Parked::is_repeated),
         };
-        if is_repeated && !mutant!(RetriesShareWindows) { Pool::Retry } else { Pool::Window }
+        if is_repeated && !mutant!(RetriesShareWindows) {
+            Pool::Retry
+        } else if self.is_in_tenant_lane {
+            Pool::Tenant
+        } else {
+            Pool::Window
+        }
     }
 
     /// Returns whether the key has parked messages, and is neither blocked nor held.
@@ -277,12 +356,17 @@ impl KeyQueue {
         NextStep::Join(lane, first_id)
     }
 
+    fn is_busy(&self) -> bool {
+        self.backlog_time >= BUSY_AFTER && !mutant!(NeverBusy)
+    }
+
     /// Returns the lane in which the first message has to wait for its turn.
     fn lane(&self) -> Lane {
-        let is_busy = self.backlog_time >= BUSY_AFTER && !mutant!(NeverBusy);
         if self.slots.front().is_some_and(Slot::is_retry) {
             Lane::Retry
-        } else if is_busy || !self.is_fresh {
+        } else if self.is_in_tenant_lane {
+            Lane::Tenant
+        } else if self.is_busy() || !self.is_fresh {
             Lane::Backlog
         } else {
             Lane::Fresh

@@ -1,4 +1,4 @@
-//! The three lanes, and how they share the handlers' time.
+//! The lanes, and how they share the handlers' time.
 
 use std::ops::{Index, IndexMut};
 use std::time::Duration;
@@ -12,8 +12,10 @@ const MAX_FRESH_DEBT: Duration = Duration::from_secs(1);
 /// The kinds of keys that wait for a handler, in the order in which they go if none is owed time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Lane {
-    /// All keys that are in neither of the other lanes.
+    /// All keys that are in none of the other lanes.
     Fresh,
+    /// Keys that have had to wait beside another key of their tenant.
+    Tenant,
     /// Keys that are busy, or are catching up after a wait.
     Backlog,
     /// Keys whose next message has failed, or was in a batch that was not handled.
@@ -21,12 +23,13 @@ pub(super) enum Lane {
 }
 
 impl Lane {
-    pub(super) const ALL: [Lane; 3] = [Lane::Fresh, Lane::Backlog, Lane::Retry];
+    pub(super) const ALL: [Lane; 4] = [Lane::Fresh, Lane::Tenant, Lane::Backlog, Lane::Retry];
 
     /// Returns the lane's part of the handlers' time, relative to the other lanes that have work.
     fn weight(self) -> u32 {
         match self {
             Lane::Fresh if !mutant!(EqualLanes) => 4,
+            Lane::Tenant => 2,
             Lane::Fresh | Lane::Backlog | Lane::Retry => 1,
         }
     }
@@ -34,7 +37,7 @@ impl Lane {
 
 /// One value for each lane.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct PerLane<T>([T; 3]);
+pub(super) struct PerLane<T>([T; 4]);
 
 impl<T> Index<Lane> for PerLane<T> {
     type Output = T;
@@ -89,7 +92,7 @@ impl Debts {
         // Only the differences count. Raising the lowest debts limits what `Fresh` owes those lanes, and
         // still lets its calls pay off what a lane with a higher debt owes it.
         let floor = self.0[Lane::Fresh].saturating_sub(MAX_FRESH_DEBT);
-        for other in [Lane::Backlog, Lane::Retry] {
+        for other in [Lane::Tenant, Lane::Backlog, Lane::Retry] {
             self.0[other] = self.0[other].max(floor);
         }
     }

@@ -41,7 +41,7 @@ impl Ledger {
 
     /// Returns the memory that the loaded messages use, in bytes.
     pub(super) fn bytes(&self) -> usize {
-        let pools = [Pool::ReadAhead, Pool::Window, Pool::Retry, Pool::LongCall];
+        let pools = [Pool::ReadAhead, Pool::Window, Pool::Retry, Pool::Tenant, Pool::LongCall];
         pools.into_iter().map(|pool| self.pools[pool].bytes).sum()
     }
 
@@ -64,15 +64,20 @@ impl Ledger {
     }
 
     /// Returns the bytes for the windows of one pool. Retries get half, which they lend while there are none.
+    ///
+    /// While the other pools need that memory, the tenants' lane takes half of the reader's instead.
     pub(super) fn share_of(&self, pool: Pool) -> usize {
-        let retries = &self.pools[Pool::Retry];
-        let has_retries = retries.windows > 0 || retries.messages > 0;
-        if pool == Pool::Retry || has_retries { self.window_share() / 2 } else { self.window_share() }
+        let is_used = |pool: Pool| self.pools[pool].windows > 0 || self.pools[pool].messages > 0;
+        let gets_half =
+            pool == Pool::Retry || is_used(Pool::Retry) || (pool == Pool::Tenant && is_used(Pool::Window));
+        if gets_half { self.window_share() / 2 } else { self.window_share() }
     }
 
     /// Returns how many messages of `size` bytes a window may have, so that all windows of `pool` fit.
     pub(super) fn window_limit(&self, pool: Pool, size: usize) -> usize {
-        let bytes_per_key = self.share_of(pool) / self.pools[pool].windows.max(1);
+        // Half of the tenants' pool is kept for the first messages of further keys.
+        let bytes = if pool == Pool::Tenant { self.share_of(pool) / 2 } else { self.share_of(pool) };
+        let bytes_per_key = bytes / self.pools[pool].windows.max(1);
         (bytes_per_key / size.max(1)).clamp(1, self.max_window)
     }
 

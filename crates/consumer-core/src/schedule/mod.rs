@@ -17,6 +17,7 @@
 //! | [`gate`] | Which keys wait for another shard, a former owner or an overdue call |
 //! | [`history`] | When a key is harmed, and whether its backlog shrinks |
 //! | [`key_state`] | What a key waits for |
+//! | [`tenant_lane`] | Which tenant's turn it is |
 //! | [`lane`] | Which lane's turn it is |
 //! | [`rotation`], [`fair_queue`] | Which key's turn it is within a lane |
 //! | [`turns`] | Which suspect of a crash may run |
@@ -38,6 +39,7 @@ mod shard;
 #[cfg(test)]
 mod simulation;
 mod slot;
+mod tenant_lane;
 mod turns;
 
 pub(crate) use self::buffer::{FetchPlan, PageChange, QueueId};

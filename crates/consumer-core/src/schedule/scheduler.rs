@@ -15,6 +15,7 @@ use super::rotation::Rotation;
 use super::running::{RunningBatches, StartedBatch};
 use super::shard::Shard;
 use super::slot::{Disposition, Failure, Pool, Slot};
+use super::tenant_lane::TenantLane;
 use crate::model::ids::ShardId;
 use crate::model::settings::{BatchLimits, Settings};
 use crate::model::watermarks::Watermarks;
@@ -92,6 +93,7 @@ pub(crate) struct Scheduler {
     charged_bytes: usize,
     /// The shards that have a ready key in [`Lane::Fresh`].
     rotation: Rotation<ShardId>,
+    pub(super) tenant_lane: TenantLane<KeyId>,
     /// The ready keys of the other two lanes.
     pub(super) fair_queues: PerLane<FairQueue<KeyId>>,
     debts: Debts,
@@ -117,6 +119,7 @@ impl Scheduler {
             parked_weight: 0,
             charged_bytes: 0,
             rotation: Rotation::default(),
+            tenant_lane: TenantLane::new(),
             fair_queues: PerLane::default(),
             debts: Debts::default(),
             backlog_turns: BacklogTurns::default(),
@@ -211,6 +214,10 @@ impl Scheduler {
                 LaneChange::Join(lane, queue, start) => {
                     self.fair_queues[lane].push(KeyId { shard: id, queue }, start);
                 }
+                LaneChange::JoinTenant(place, queue, start) => {
+                    self.tenant_lane.push(KeyId { shard: id, queue }, place, start);
+                }
+                LaneChange::Leave(Lane::Tenant, queue) => self.tenant_lane.remove(KeyId { shard: id, queue }),
                 LaneChange::Leave(lane, queue) => self.fair_queues[lane].remove(KeyId { shard: id, queue }),
             }
         }
@@ -301,12 +308,13 @@ impl Scheduler {
 
     /// Returns whether a key is ready whose next message has not failed.
     pub(crate) fn has_work_besides_retries(&self) -> bool {
-        self.has_work_in(Lane::Fresh) || self.has_work_in(Lane::Backlog)
+        self.has_work_in(Lane::Fresh) || self.has_work_in(Lane::Tenant) || self.has_work_in(Lane::Backlog)
     }
 
     fn has_work_in(&self, lane: Lane) -> bool {
         match lane {
             Lane::Fresh => !self.rotation.is_empty(),
+            Lane::Tenant => !self.tenant_lane.is_empty(),
             Lane::Backlog => !self.fair_queues[lane].is_empty(),
             Lane::Retry => !self.fair_queues[lane].is_empty() && self.calls.has_room_for_retry(),
         }
@@ -320,18 +328,22 @@ impl Scheduler {
         limits: BatchLimits,
         free_handlers: usize,
         now: Duration,
-        hand_out: impl FnMut(Taken),
+        mut hand_out: impl FnMut(Taken),
     ) -> Option<StartedBatch> {
         self.end_timed_out(now);
         self.calls.observe_receivers(free_handlers, now);
         let lane = self.next_lane(now)?;
         let turn = if lane == Lane::Backlog { self.backlog_turns.next_turn() } else { Turn::Fair };
         let mut batch = Batch::new(limits, self.retry_batch_size);
-        if lane != Lane::Fresh && !mutant!(BatchTakesAllWindows) {
-            // The windows have half of the memory. If a few long calls held it, the other handlers would idle.
-            batch.max_bytes = self.settings.max_buffer_bytes / 2 / self.settings.concurrency.max(1) as usize;
+        self.fill(&mut batch, lane, turn, now, &mut hand_out);
+        // Without tenants, these two lanes would be one. Dividing them must not make batches shorter.
+        match lane {
+            Lane::Fresh if self.has_work_in(Lane::Tenant) => {
+                self.fill(&mut batch, Lane::Tenant, turn, now, &mut hand_out)
+            }
+            Lane::Tenant => self.fill(&mut batch, Lane::Fresh, turn, now, &mut hand_out),
+            Lane::Fresh | Lane::Backlog | Lane::Retry => {}
         }
-        self.fill(&mut batch, lane, turn, now, hand_out);
         if batch.len == 0 {
             return None;
         }
@@ -395,26 +407,39 @@ impl Scheduler {
         now: Duration,
         mut hand_out: impl FnMut(Taken),
     ) {
+        if lane != Lane::Fresh && !mutant!(BatchTakesAllWindows) {
+            // The windows have half of the memory. If a few long calls held it, the other handlers would idle.
+            batch.max_bytes = self.settings.max_buffer_bytes / 2 / self.settings.concurrency.max(1) as usize;
+        }
         while !batch.is_full()
             && let Some(key) = self.next_key(lane, turn, now)
         {
+            let former_len = batch.len;
+            let former_time = batch.expected_time;
             let hand_out = |slot, is_first| hand_out(Taken { key, slot, is_first });
             if !self.update(key.shard, |shard| shard.take(key.queue, batch, now, hand_out)) {
                 return;
             }
-            if lane != Lane::Fresh {
-                self.fair_queues[lane].start(key, turn);
+            match lane {
+                Lane::Fresh => {}
+                Lane::Tenant => {
+                    self.tenant_lane.start(key, batch.len - former_len, batch.expected_time - former_time)
+                }
+                Lane::Backlog | Lane::Retry => self.fair_queues[lane].start(key, turn),
             }
         }
     }
 
     fn next_key(&mut self, lane: Lane, turn: Turn, now: Duration) -> Option<KeyId> {
-        if lane != Lane::Fresh {
-            return self.fair_queues[lane].keys(turn).next();
+        match lane {
+            Lane::Fresh => {
+                let shard = self.rotation.current(now)?;
+                let queue = self.shard(shard).buffer.next_fresh()?;
+                Some(KeyId { shard, queue })
+            }
+            Lane::Tenant => self.tenant_lane.next_key(),
+            Lane::Backlog | Lane::Retry => self.fair_queues[lane].keys(turn).next(),
         }
-        let shard = self.rotation.current(now)?;
-        let queue = self.shard(shard).buffer.next_fresh()?;
-        Some(KeyId { shard, queue })
     }
 
     /// Notes that the call of a message has been cancelled.
@@ -442,6 +467,7 @@ impl Scheduler {
             shard.settle(key.queue, settlement, now);
             shard.expect_more(call.lane, now);
         });
+        self.tenant_lane.settle(key, handler_time);
         if let Some(call) = self.calls.settle_message(call) {
             self.end_call(&call, now);
         }

@@ -70,7 +70,12 @@ impl Shard {
     pub(super) fn new(settings: Arc<Settings>, index: u32, watermarks: Watermarks, now: Duration) -> Self {
         let gate = Gate::new(watermarks, settings.order);
         Shard {
-            buffer: Buffer::new(gate, settings.max_buffer_bytes, settings.read_ahead),
+            buffer: Buffer::new(
+                gate,
+                settings.max_buffer_bytes,
+                settings.read_ahead,
+                settings.tenant_separator.clone(),
+            ),
             settings,
             index,
             progress: Progress { handled_at: now, ..Progress::default() },
@@ -189,8 +194,10 @@ impl Shard {
 
     /// Takes in the messages of `plan` that are still pending, in its order.
     pub(crate) fn finish_fetch(&mut self, plan: &FetchPlan, fetched: Vec<Slot>) {
-        if plan.pool == Pool::Window {
-            self.expected_until[Lane::Backlog] = Duration::ZERO;
+        match plan.pool {
+            Pool::Window => self.expected_until[Lane::Backlog] = Duration::ZERO,
+            Pool::Tenant => self.expected_until[Lane::Tenant] = Duration::ZERO,
+            Pool::ReadAhead | Pool::Retry | Pool::LongCall => {}
         }
         for id in self.buffer.finish_fetch(plan, fetched) {
             self.tracked_ids.remove(&id);
@@ -272,6 +279,7 @@ impl Shard {
     pub(super) fn expect_more(&mut self, lane: Lane, now: Duration) {
         let is_expected = match lane {
             Lane::Fresh => self.buffer.has_unread(),
+            Lane::Tenant => self.buffer.needs_fetch_into(Pool::Tenant),
             Lane::Backlog => self.buffer.needs_fetch_into(Pool::Window),
             Lane::Retry => false,
         };
@@ -285,6 +293,7 @@ impl Shard {
         let can_ask = || match lane {
             // Acknowledgements that are in flight make room.
             Lane::Fresh => self.room_to_read(true) > 0 || !self.finished.is_empty(),
+            Lane::Tenant => !self.buffer.ledger.pools[Pool::Tenant].is_fetch_waiting,
             Lane::Backlog | Lane::Retry => !self.buffer.ledger.pools[Pool::Window].is_fetch_waiting,
         };
         now < self.expected_until[lane] && can_ask()

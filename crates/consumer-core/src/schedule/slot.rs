@@ -11,6 +11,7 @@ use rsc_protocol::pending::shorten_key;
 use super::gate::Gate;
 use super::key_state::LastAttempt;
 use crate::model::entry::Entry;
+use crate::model::ids::TenantId;
 use crate::model::retry::{Attempts, RetryPolicy};
 use crate::model::watermarks::Admission;
 
@@ -34,6 +35,7 @@ pub(crate) struct Slot {
     pub(crate) is_declined: bool,
     pub(crate) isolation: Isolation,
     pub(super) pool: Pool,
+    pub(super) tenant: Option<TenantId>,
 }
 
 /// The next step for a message that was handed out.
@@ -122,18 +124,20 @@ pub(super) enum Pool {
     Window,
     /// The same for the keys that wait for a retry. There can be thousands, and their turns are far apart.
     Retry,
+    /// The same for the keys in the tenants' lane, so that a flood takes no memory from other busy keys.
+    Tenant,
     /// The messages of long calls. Nothing waits for their bytes to become free.
     LongCall,
 }
 
 impl Pool {
     /// The pools into which parked messages are fetched.
-    pub(super) const FETCHED: [Pool; 2] = [Pool::Window, Pool::Retry];
+    pub(super) const FETCHED: [Pool; 3] = [Pool::Window, Pool::Retry, Pool::Tenant];
 }
 
 /// One value for each pool.
 #[derive(Debug, Default)]
-pub(super) struct PerPool<T>([T; 4]);
+pub(super) struct PerPool<T>([T; 5]);
 
 impl<T> Index<Pool> for PerPool<T> {
     type Output = T;
@@ -155,6 +159,7 @@ pub(super) struct Parked {
     pub(super) id: EntryId,
     pub(super) epoch: u64,
     pub(super) key_hash: Option<u32>,
+    pub(super) tenant: Option<TenantId>,
     size: u32,
     /// `None` for most messages, which have never been handed out.
     history: Option<Box<History>>,
@@ -210,6 +215,7 @@ impl Slot {
             is_declined: false,
             isolation: Isolation::None,
             pool: Pool::ReadAhead,
+            tenant: None,
         }
     }
 
@@ -287,6 +293,7 @@ impl Parked {
             id: slot.entry.position,
             epoch: slot.epoch,
             key_hash: slot.entry.key().map(key_hash),
+            tenant: slot.tenant,
             size: u32::try_from(slot.entry.size).unwrap_or(u32::MAX),
             history: history.map(Box::new),
         }
@@ -296,6 +303,7 @@ impl Parked {
     pub(super) fn restore(self, mut fetched: Slot, pool: Pool) -> Slot {
         fetched.epoch = self.epoch;
         fetched.pool = pool;
+        fetched.tenant = self.tenant;
         if let Some(history) = self.history {
             fetched.failure = history.failure;
             fetched.is_declined = history.is_declined;

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use rsc_protocol::AssignedShard;
 
-pub use self::shard::{Shard, number_of};
+pub use self::shard::{Shard, key_text, number_of};
 use crate::*;
 
 pub const MILLISECOND: Duration = Duration::from_millis(1);

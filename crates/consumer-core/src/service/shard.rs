@@ -49,6 +49,13 @@ fn millis(time: Duration) -> i64 {
     time.as_millis() as i64
 }
 
+/// Returns the text of a key.
+///
+/// With the tenant separator `:`, the healthy keys belong to one tenant, and the others to another.
+pub fn key_text(key: usize) -> String {
+    format!("{}:{key}", key / super::FIRST_HEALTHY_KEY)
+}
+
 impl Shard {
     pub(super) fn append(&mut self, number: usize, message: &Message) {
         let id = EntryId { milliseconds: millis(message.published_at) as u64, sequence: number as u64 + 1 };
@@ -57,7 +64,7 @@ impl Shard {
 
     /// Returns the row of a key in the key list.
     pub fn listed(&self, key: usize) -> Option<&ListedKey> {
-        let key = key.to_string();
+        let key = key_text(key);
         let page = self.key_list.get(&page_of(Some(key_hash(key.as_bytes()))))?;
         page.keys.iter().find(|row| row.is_key(key.as_bytes()))
     }
@@ -180,7 +187,7 @@ impl Shard {
     }
 
     fn key(&self, id: EntryId) -> Vec<u8> {
-        self.messages[&id].to_string().into_bytes()
+        key_text(self.messages[&id]).into_bytes()
     }
 
     fn entry(&self, id: EntryId) -> Entry {

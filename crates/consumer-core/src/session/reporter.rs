@@ -241,6 +241,7 @@ impl Reporter {
             has_unread: shard.buffer.has_unread(),
             unlisted_id: shard.buffer.oldest_unlisted().filter(|_| !mutant!(UnlistedKeysNotReported)),
             keys: summary.keys,
+            tenants: shard.buffer.tenant_report(),
             queued_id,
             ..context.empty_report(coverage)
         }

@@ -26,7 +26,7 @@ const REBALANCE_TIMEOUT: Duration = Duration::from_secs(200);
 /// A consumer with the shard 0, in which the message `N-0` has the Nth key.
 struct Fixture {
     core: ConsumerCore,
-    keys: Vec<char>,
+    keys: Vec<String>,
     read: usize,
     /// The owner's field of each session's fence.
     owners: BTreeMap<SessionId, String>,
@@ -69,6 +69,8 @@ struct World {
     max_deliveries: Option<u64>,
     handoff_wait: Option<Duration>,
     order: Order,
+    /// Whether all keys begin with `acme:`, which makes `acme` their tenant.
+    has_tenant: bool,
     /// Replaces the default of `max_buffer_bytes`.
     max_buffer_bytes: Option<usize>,
     /// The key list and the pending messages that the next consumer finds in its shard.
@@ -86,13 +88,15 @@ impl World {
             handler_timeout: TIMEOUT,
             max_deliveries: self.max_deliveries,
             order: self.order,
+            tenant_separator: self.has_tenant.then(|| ":".to_owned()),
             max_buffer_bytes: self.max_buffer_bytes.unwrap_or(Settings::default().max_buffer_bytes),
             handoff_wait: self.handoff_wait,
             ..Settings::default()
         };
+        let prefix = if self.has_tenant { "acme:" } else { "" };
         let fixture = Fixture {
             core: ConsumerCore::new(settings, &mut self.process),
-            keys: keys.chars().collect(),
+            keys: keys.chars().map(|key| format!("{prefix}{key}")).collect(),
             read: self.pending.len(),
             owners: BTreeMap::new(),
             report: String::new(),
@@ -290,7 +294,7 @@ impl Fixture {
     }
 
     fn entry(&self, number: usize) -> Entry {
-        let key = (envelope::KEY.into(), self.keys[number - 1].to_string().into_bytes());
+        let key = (envelope::KEY.into(), self.keys[number - 1].clone().into_bytes());
         let id = EntryId { milliseconds: number as u64, sequence: 0 };
         let mut entry = Entry::new(id.to_string(), id, vec![key]);
         if self.full_at.is_some() {

@@ -306,3 +306,30 @@ fn page_that_redis_has_lost_is_stored_again() {
     world.wait(consumer, 10 * SECOND);
     assert!(world.listed(consumer, "a").is_some());
 }
+
+/// Starts a consumer whose tenant `acme` has a flood of 300 keys, and then two messages of `acme:z`.
+fn start_flood() -> (World, usize) {
+    let mut world = World { has_tenant: true, ..World::default() };
+    let keys: String = ('\u{100}'..).take(300).chain(['z', 'z']).collect();
+    let consumer = world.start(&keys);
+    world.wait(consumer, 3 * SECOND);
+    (world, consumer)
+}
+
+#[test]
+fn report_tells_the_keys_of_a_flood_from_those_of_other_tenants() {
+    let (world, consumer) = start_flood();
+    let tenants = ShardReport::decode(world.consumers[&consumer].report.as_bytes()).unwrap().tenants.unwrap();
+    assert_eq!(tenants.unlisted_id_for(b"acme:z"), Some(id(1)));
+    assert_eq!(tenants.unlisted_id_for(b"other:z"), None);
+    assert_eq!((tenants.largest.unwrap().0, tenants.backlogs[0].waiting), (b"acme".to_vec(), 302));
+}
+
+#[test]
+fn skips_do_not_wait_for_a_flood() {
+    let (mut world, consumer) = start_flood();
+    world.skip(consumer, 299);
+    world.skip_backlog(consumer, "acme:z", 302, copy());
+    assert_eq!(world.consumers[&consumer].dead_letters.concat(), [299, 301, 302]);
+    assert_eq!(world.consumers[&consumer].requests, []);
+}

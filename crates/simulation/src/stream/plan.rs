@@ -182,6 +182,11 @@ impl StreamPlan {
         self.seed / 1_000 % 2 == 1
     }
 
+    /// Returns whether the consumers have a tenant separator, as in every eighth seed without a mutant.
+    pub(crate) fn has_tenants(self) -> bool {
+        self.seed % 8 == 6 && self.mutant.is_none()
+    }
+
     /// Returns whether the first group has 100 members and 300 more keys fail, as in seeds 990 to 999 of
     /// every thousand without long jobs.
     #[must_use]

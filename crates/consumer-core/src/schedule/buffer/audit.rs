@@ -8,7 +8,7 @@ use rsc_protocol::monitoring::EntryId;
 use super::{Arrival, Buffer, QueueId};
 use crate::model::watermarks::Admission;
 use crate::schedule::fair_queue::Turn;
-use crate::schedule::key_queue::KeyQueue;
+use crate::schedule::key_queue::{Demand, KeyQueue};
 use crate::schedule::key_state::{KeyState, Wait};
 use crate::schedule::lane::Lane;
 use crate::schedule::slot::{Pool, Slot};
@@ -16,16 +16,18 @@ use crate::schedule::slot::{Pool, Slot};
 /// Checks a buffer whose queues are `waiting_in` the consumer's fair queues, and returns its messages.
 pub(in crate::schedule) fn check(buffer: &Buffer, waiting_in: impl Fn(Lane) -> Vec<QueueId>) -> Vec<EntryId> {
     check_lists(buffer, waiting_in);
+    check_tenants(buffer);
     buffer.queues.values().for_each(|queue| check_queue(buffer, queue));
     let mut loaded: Vec<&Slot> = buffer.queues.values().flat_map(|queue| &queue.slots).collect();
     let mut parked: Vec<_> = buffer.queues.values().flat_map(|queue| &queue.parked).collect();
+    parked.extend(buffer.tenants.deferred.values().flatten());
     for (_, arrival) in &buffer.arrivals {
         match arrival {
             Arrival::Loaded(slot) => loaded.push(slot),
             Arrival::Parked(message) => parked.push(message),
         }
     }
-    for pool in [Pool::ReadAhead, Pool::Window, Pool::Retry] {
+    for pool in [Pool::ReadAhead, Pool::Window, Pool::Retry, Pool::Tenant] {
         let usage = buffer.ledger.pools[pool];
         let windows = buffer.queues.values().filter(|queue| queue.needs_window() && queue.pool() == pool);
         assert_eq!(usage.windows, windows.count(), "counter: windows of {pool:?}");
@@ -50,7 +52,8 @@ pub(in crate::schedule) fn check(buffer: &Buffer, waiting_in: impl Fn(Lane) -> V
 /// Returns the messages of a buffer.
 pub(in crate::schedule) fn ids(buffer: &Buffer) -> BTreeSet<EntryId> {
     let arriving = buffer.arrivals.iter().map(|(_, arrival)| arrival.id());
-    arriving.chain(buffer.queues.values().flat_map(KeyQueue::ids)).collect()
+    let deferred = buffer.tenants.deferred_ids().map(|(id, _)| id);
+    arriving.chain(deferred).chain(buffer.queues.values().flat_map(KeyQueue::ids)).collect()
 }
 
 /// Checks that each list has exactly the queues whose state says so, each once.
@@ -65,7 +68,7 @@ fn check_lists(buffer: &Buffer, waiting_in: impl Fn(Lane) -> Vec<QueueId>) {
     for lane in Lane::ALL {
         let listed = match lane {
             Lane::Fresh => buffer.fresh.iter().map(|(_, queue_id)| *queue_id).collect(),
-            Lane::Backlog | Lane::Retry => waiting_in(lane),
+            Lane::Tenant | Lane::Backlog | Lane::Retry => waiting_in(lane),
         };
         check_list("lane", listed, &|queue| queue.state().lane() == Some(lane) && !buffer.is_paused);
     }
@@ -87,6 +90,23 @@ fn check_lists(buffer: &Buffer, waiting_in: impl Fn(Lane) -> Vec<QueueId>) {
         assert!(first.entry.position == *id && !first.is_retry(), "list: {id} is not fresh");
     }
     assert!(buffer.arrivals.iter().map(|(_, arrival)| arrival.id()).is_sorted(), "list: arrivals");
+}
+
+/// Recounts each tenant, and checks that something will move its deferred keys on.
+fn check_tenants(buffer: &Buffer) {
+    let tenants = &buffer.tenants;
+    for (id, tenant) in &tenants.by_id {
+        let mut demand = Demand::default();
+        for queue in buffer.queues.values().filter(|queue| queue.tenant == Some(*id)) {
+            demand.replace_part(Demand::default(), queue.demand());
+        }
+        assert_eq!(tenant.demand, demand, "counter: demand");
+        let deferred: usize =
+            tenant.deferred_keys.iter().map(|queue_id| tenants.deferred[queue_id].len()).sum();
+        assert_eq!(tenant.deferred_messages, deferred, "counter: deferred_messages");
+        assert!(demand.messages > 0 && (deferred == 0 || demand.window_keys > 0), "state: {tenant:?}");
+    }
+    assert_eq!(tenants.deferred_messages(), tenants.deferred_ids().count(), "list: deferred");
 }
 
 /// Checks that something will move the queue on.

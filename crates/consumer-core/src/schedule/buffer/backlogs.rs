@@ -138,7 +138,9 @@ impl Buffer {
     /// Returns the messages from `start` on that may have the key, the oldest first.
     fn candidates(&self, key: &[u8], start: EntryId) -> impl Iterator<Item = Candidate> {
         let hash = key_hash(key);
-        let queue = self.queues.get(&self.queue_for(Some(key)));
+        let queue_id = self.queue_for(Some(key));
+        let queue = self.queues.get(&queue_id);
+        let deferred = self.tenants.deferred_of(queue_id).iter().filter(move |parked| parked.id >= start);
 
         let slots = queue.into_iter().flat_map(|queue| &queue.slots);
         let slots = slots.filter(move |slot| slot.entry.position >= start);
@@ -150,6 +152,7 @@ impl Buffer {
             .flat_map(move |queue| {
                 queue.parked.range(queue.parked.partition_point(|parked| parked.id < start)..)
             })
+            .chain(deferred)
             .map(move |parked| Candidate::parked(parked, hash));
 
         let first_arrival = self.arrivals.partition_point(|(_, arrival)| arrival.id() < start);

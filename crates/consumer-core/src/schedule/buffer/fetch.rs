@@ -25,10 +25,10 @@ pub(super) struct FetchLists {
 }
 
 impl FetchLists {
-    pub(super) fn push(&mut self, queue_id: QueueId, queue: &mut KeyQueue, pool: Pool) {
+    pub(super) fn push(&mut self, queue_id: QueueId, queue: &mut KeyQueue, pool: Pool, work: Duration) {
         queue.listed_in = Some(pool);
         // Without a cost, the fair order is the one in which the queues have asked.
-        self.queues[pool].push(queue_id, Start::After { cost: Duration::ZERO, work: queue.waiting_work() });
+        self.queues[pool].push(queue_id, Start::After { cost: Duration::ZERO, work });
     }
 
     pub(super) fn remove(&mut self, queue_id: QueueId, queue: &mut KeyQueue) {
@@ -91,7 +91,8 @@ impl Buffer {
         has_room_for_large_retry: bool,
     ) -> FetchPlan {
         let mut pools = Pool::FETCHED;
-        pools.sort_by_key(|pool| *pool == self.to_fetch.last_pool);
+        let last = pools.iter().position(|pool| *pool == self.to_fetch.last_pool);
+        pools.rotate_left(last.map_or(0, |position| position + 1));
         for pool in pools {
             let plan = self.plan_fetch_into(pool, max, pool != Pool::Retry || has_room_for_large_retry);
             self.ledger.pools[pool].is_fetch_waiting = plan.lacks_memory;

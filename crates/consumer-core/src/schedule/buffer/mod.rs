@@ -7,6 +7,7 @@
 //! its ID until it is [fetched](fetch) again. That happens if
 //!
 //! - its key is not fresh, and it is beyond the key's window. The reader then goes on, to find other keys.
+//! - its key is beyond its [tenant's](tenants) window. The reader goes on as well.
 //! - its whole shard waits, or it does not fit into the shard's share of the budget. The reader then
 //!   stops, because it could only park more.
 
@@ -18,6 +19,7 @@ mod index;
 mod report;
 mod requests;
 mod suspects;
+mod tenants;
 #[cfg(test)]
 mod tests;
 
@@ -36,6 +38,7 @@ use self::fetch::FetchLists;
 pub(crate) use self::fetch::FetchPlan;
 use self::index::KeyIndex;
 pub(crate) use self::index::PageChange;
+use self::tenants::Tenants;
 use super::batch::Batch;
 use super::fair_queue::Start;
 use super::gate::{Gate, OverdueKeys, RetainedMessages};
@@ -45,6 +48,8 @@ use super::lane::Lane;
 use super::ledger::Ledger;
 use super::retained_call::RetainedCall;
 use super::slot::{Failure, Parked, Pool, Slot};
+use super::tenant_lane::Place;
+use crate::model::ids::TenantId;
 use crate::model::retry::Attempts;
 use crate::model::watermarks::{Admission, Watermarks};
 
@@ -60,6 +65,7 @@ pub(crate) type QueueId = Option<u64>;
 #[derive(Clone, Copy, Debug)]
 pub(super) enum LaneChange {
     Join(Lane, QueueId, Start),
+    JoinTenant(Place, QueueId, Start),
     Leave(Lane, QueueId),
 }
 
@@ -137,6 +143,7 @@ pub(crate) struct Buffer {
     changed: Vec<QueueId>,
     index: KeyIndex,
     to_fetch: FetchLists,
+    tenants: Tenants,
     /// Messages that cannot enter their queue until the current queues are empty or the gate
     /// opens. They are either all loaded or all parked.
     arrivals: VecDeque<(QueueId, Arrival)>,
@@ -158,7 +165,7 @@ pub(crate) struct Buffer {
 
 impl Buffer {
     /// Creates a buffer in which a key's window has at most `max_window` messages.
-    pub(super) fn new(gate: Gate, share: usize, max_window: usize) -> Self {
+    pub(super) fn new(gate: Gate, share: usize, max_window: usize, tenant_separator: Option<String>) -> Self {
         Buffer {
             queues: HashMap::default(),
             fresh: BTreeSet::new(),
@@ -174,6 +181,7 @@ impl Buffer {
             changed: Vec::new(),
             index: KeyIndex::default(),
             to_fetch: FetchLists::default(),
+            tenants: Tenants::new(tenant_separator),
             arrivals: VecDeque::new(),
             has_unread: false,
             remembered: HashMap::default(),
@@ -194,7 +202,8 @@ impl Buffer {
     /// Appends a message that is ordered by `key`, or by its position in the shard if there is none.
     ///
     /// Parks the message if it [has to be](Slot::must_park), or would take the buffer beyond its share.
-    pub(super) fn push(&mut self, key: Option<&[u8]>, slot: Slot) {
+    pub(super) fn push(&mut self, key: Option<&[u8]>, mut slot: Slot) {
+        slot.tenant = self.tenants.id_of(key);
         let queue_id = self.queue_id(key);
         if !self.inherited_backlogs.is_empty()
             && key.is_some_and(|key| self.inherited_backlogs.remove(&key_hash(key)))
@@ -229,9 +238,12 @@ impl Buffer {
         self.inherited_backlogs = key_hashes.collect();
     }
 
-    /// Returns whether a key has parked messages, behind which its next one would be parked too.
+    /// Returns whether a key or its tenant has parked messages, behind which its next one would be parked too.
     pub(crate) fn is_parking(&self, key: &[u8]) -> bool {
-        self.queues.get(&Some(self.hasher.hash_one(key))).is_some_and(|queue| !queue.parked.is_empty())
+        match self.queues.get(&Some(self.hasher.hash_one(key))) {
+            Some(queue) => !queue.parked.is_empty(),
+            None => self.tenants.is_deferring(key),
+        }
     }
 
     pub(crate) fn has_unread(&self) -> bool {
@@ -259,9 +271,19 @@ impl Buffer {
                 return;
             }
             let Some((queue_id, arrival)) = self.arrivals.pop_front() else { return };
-            self.update_queue(queue_id, |queue, gate, ledger| match arrival {
-                Arrival::Loaded(slot) => queue.push(slot, gate, ledger),
-                Arrival::Parked(parked) => queue.push_parked(parked, gate),
+            let tenant = arrival.tenant();
+            if let Some(tenant) = tenant
+                && self.must_defer(tenant, queue_id, &arrival)
+            {
+                self.defer(tenant, queue_id, arrival);
+                continue;
+            }
+            self.update_queue(queue_id, |queue, gate, ledger| {
+                queue.tenant = queue.tenant.or(tenant);
+                match arrival {
+                    Arrival::Loaded(slot) => queue.push(slot, gate, ledger),
+                    Arrival::Parked(parked) => queue.push_parked(parked, gate),
+                }
             });
         }
     }
@@ -289,11 +311,25 @@ impl Buffer {
         }
     }
 
+    /// Like [`Self::change_queue`], and then fills any room that the change has made in the tenant's window.
+    fn update_queue<T>(
+        &mut self,
+        queue_id: QueueId,
+        change: impl FnOnce(&mut KeyQueue, &Gate, &mut Ledger) -> T,
+    ) -> T {
+        let (result, tenant) =
+            self.change_queue(queue_id, |queue, gate, ledger| (change(queue, gate, ledger), queue.tenant));
+        if let Some(tenant) = tenant {
+            self.fill_window(tenant);
+        }
+        result
+    }
+
     /// Applies a change to a queue, and then schedules the next step of that queue.
     ///
     /// The queue is created if it is missing, and removed if it ends up empty. Otherwise it joins
     /// its lane if its first message is in memory and may start, and `to_fetch` if it needs parked ones.
-    fn update_queue<T>(
+    fn change_queue<T>(
         &mut self,
         queue_id: QueueId,
         change: impl FnOnce(&mut KeyQueue, &Gate, &mut Ledger) -> T,
@@ -319,7 +355,12 @@ impl Buffer {
 
         let result = change(queue, &self.gate, &mut self.ledger);
 
-        match queue.schedule(&self.gate, &mut self.ledger) {
+        if self.tenants.has_other_waiting_key(queue) {
+            queue.move_to_tenant_lane();
+        }
+        let next_step = queue.schedule(&self.gate, &mut self.ledger);
+        self.tenants.recount(queue);
+        match next_step {
             NextStep::Nothing => {}
             NextStep::Remove => {
                 self.to_fetch.remove(queue_id, queue);
@@ -331,6 +372,10 @@ impl Buffer {
             NextStep::Join(..) if self.is_paused => {}
             NextStep::Join(Lane::Fresh, first_id) => {
                 self.fresh.insert((first_id, queue_id));
+            }
+            NextStep::Join(Lane::Tenant, _) => {
+                let join = |place| LaneChange::JoinTenant(place, queue_id, queue.start_in_lane());
+                self.lane_changes.extend(queue.place().map(join));
             }
             NextStep::Join(lane, _) => {
                 self.lane_changes.push(LaneChange::Join(lane, queue_id, queue.start_in_lane()));
@@ -346,7 +391,8 @@ impl Buffer {
         if let Some(pool) = queue.counted_in {
             self.ledger.pools[pool].windows += 1;
             if queue.listed_in.is_none() && queue.next_to_fetch(&self.gate, &self.ledger).next().is_some() {
-                self.to_fetch.push(queue_id, queue, pool);
+                let work = self.tenants.waiting_work(queue);
+                self.to_fetch.push(queue_id, queue, pool, work);
             }
         }
         let listing = Listing::of(queue_id, queue);
@@ -536,8 +582,8 @@ impl Buffer {
         if was_fresh && let Some(first_id) = queue.first_id() {
             self.fresh.remove(&(first_id, queue_id));
         }
-        if !queue.parked.is_empty() {
-            // The key's next batch is fetched while this one runs.
+        if !queue.parked.is_empty() || queue.tenant.is_some() {
+            // The key's next batch, or its tenant's next key, is fetched while this one runs.
             self.reschedule(queue_id);
         }
         true
@@ -647,7 +693,8 @@ impl Buffer {
     /// Returns whether most parked messages belong to keys that are moving, such as busy ones.
     pub(super) fn is_mostly_moving(&self) -> bool {
         let moving = self.queues.values().filter(|queue| !queue.has_just_waited);
-        moving.map(|queue| queue.parked.len()).sum::<usize>() * 2 > self.ledger.parked
+        let in_queues: usize = moving.map(|queue| queue.parked.len()).sum();
+        (in_queues + self.tenants.deferred_messages()) * 2 > self.ledger.parked
     }
 
     fn arrival_position(&self, id: EntryId) -> Option<usize> {
@@ -664,6 +711,7 @@ impl Buffer {
             self.admit();
             return Removal::Removed;
         }
+        self.end_deferral(queue_id);
         let Some(queue) = self.queues.get(&queue_id) else { return Removal::Absent };
         let Some(position) = queue.position(id) else { return Removal::Absent };
         if queue.is_handed_out(position) {
@@ -702,7 +750,12 @@ impl Buffer {
             is_paused: self.is_paused,
             last_suspect: self.last_suspect,
             hasher: self.hasher.clone(),
-            ..Buffer::new(std::mem::take(&mut self.gate), self.ledger.share, self.ledger.max_window)
+            ..Buffer::new(
+                std::mem::take(&mut self.gate),
+                self.ledger.share,
+                self.ledger.max_window,
+                self.tenants.separator.take(),
+            )
         };
         self.ledger.miscounted = miscounted;
     }
@@ -750,6 +803,20 @@ impl Arrival {
         match self {
             Arrival::Loaded(slot) => slot.entry.position,
             Arrival::Parked(parked) => parked.id,
+        }
+    }
+
+    fn tenant(&self) -> Option<TenantId> {
+        match self {
+            Arrival::Loaded(slot) => slot.tenant,
+            Arrival::Parked(parked) => parked.tenant,
+        }
+    }
+
+    fn attempts(&self) -> Attempts {
+        match self {
+            Arrival::Loaded(slot) => slot.attempts,
+            Arrival::Parked(parked) => parked.attempts(),
         }
     }
 

@@ -22,7 +22,7 @@ use crate::schedule::key_state::{HeldBy, KeyState, LastAttempt, Wait};
 use crate::schedule::slot::FailedMessage;
 
 /// A key that is not blocked is reported if it has at least this many messages.
-const MIN_REPORTED_LENGTH: usize = 10;
+pub(super) const MIN_REPORTED_LENGTH: usize = 10;
 /// A handler is reported once it has run this long.
 const REPORT_RUNNING_AFTER: Duration = Duration::from_secs(2);
 /// The rows that go to the longest queues. The others go to the most urgent blocked keys.
@@ -128,7 +128,7 @@ impl Buffer {
     }
 
     /// Returns the queue that has a row's key and error. For a retained key, only the former owner has them.
-    fn queue_for_row(&self, row_id: RowId) -> Option<&KeyQueue> {
+    pub(super) fn queue_for_row(&self, row_id: RowId) -> Option<&KeyQueue> {
         self.queues.get(&queue_of_row(&row_id)?)
     }
 
@@ -192,13 +192,14 @@ impl Buffer {
         rows.sort_unstable_by_key(|(row_id, row)| (row.state, row.id, *row_id));
         rows.dedup_by_key(|(row_id, _)| *row_id);
         select(&mut rows);
+        let deferred = self.tenants.first_deferred().map(|parked| parked.id);
         KeySummary {
             blocked_keys: self.index.blocked_keys(),
             failing: self.index.failing_keys(now),
             blocked: self.index.blocked_messages(),
             keeps_declining: self.harm_of_oldest_blocked(now) == Some(Harm::Declined),
             catching_up_id: self.index.oldest_catching_up(),
-            queued_id: self.index.oldest_queued(),
+            queued_id: deferred.chain(self.index.oldest_queued()).min(),
             keys: rows.into_iter().map(|(row_id, row)| self.to_key_report(row_id, row, now)).collect(),
         }
     }
@@ -255,13 +256,24 @@ impl Buffer {
 
     /// Returns the oldest message that waits for its turn, and whose key may be missing from the key list.
     pub(crate) fn oldest_unlisted(&self) -> Option<EntryId> {
+        let with_own_queue = self.unlisted_queues().next().map(|(id, _)| id);
+        let deferred = self.tenants.first_deferred().map(|parked| parked.id);
+        deferred.chain(with_own_queue).chain(self.oldest_of_any_key()).min()
+    }
+
+    /// Returns the first message of each queue that waits for its turn and is not listed, the oldest first.
+    pub(super) fn unlisted_queues(&self) -> impl Iterator<Item = (EntryId, RowId)> {
         let is_in_call =
             |row_id| queue_of_row(&row_id).is_some_and(|queue_id| self.in_call.contains(&queue_id));
-        let with_own_queue = self.index.unlisted().find(|(_, row_id)| !is_in_call(*row_id)).map(|(id, _)| id);
+        self.index.unlisted().filter(move |(_, row_id)| !is_in_call(*row_id))
+    }
+
+    /// Returns the oldest of the waiting messages that are not sorted by key.
+    pub(super) fn oldest_of_any_key(&self) -> Option<EntryId> {
         // The keys of a shard that runs in order share one row.
         let in_shard_order = self.queues.get(&None).and_then(|queue| queue.ids().nth(1));
         let arriving = self.arrivals.front().map(|(_, arrival)| arrival.id());
-        [with_own_queue, in_shard_order, arriving].into_iter().flatten().min()
+        in_shard_order.into_iter().chain(arriving).min()
     }
 
     /// Returns whether any key of the shard may be waiting for a message of another key.

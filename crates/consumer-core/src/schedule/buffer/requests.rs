@@ -87,7 +87,8 @@ impl Buffer {
         // One search finds all new messages, however many they are.
         let arriving = self.arrivals.iter().map(|(queue_id, arrival)| (arrival.id(), *queue_id));
         let queued = self.queues.iter().flat_map(|(queue_id, queue)| queue.ids().map(|id| (id, *queue_id)));
-        self.skipped_in.extend(arriving.chain(queued).filter(|(id, _)| added.contains(id)));
+        let buffered = arriving.chain(queued).chain(self.tenants.deferred_ids());
+        self.skipped_in.extend(buffered.filter(|(id, _)| added.contains(id)));
         self.reconsider(self.select(|queue| queue.first_id().is_some_and(|id| added.contains(&id))), now);
     }
 
@@ -174,6 +175,10 @@ impl Buffer {
                 Some(slot) => Buffered::Loaded(slot),
                 None => Buffered::Parked(&queue.parked[position - queue.slots.len()]),
             });
+        }
+        let deferred = self.tenants.deferred_of(queue_id);
+        if let Ok(position) = deferred.binary_search_by_key(&id, |parked| parked.id) {
+            return Some(Buffered::Parked(&deferred[position]));
         }
         Some(match &self.arrivals[self.arrival_position(id)?] {
             (_, Arrival::Loaded(slot)) => Buffered::Loaded(slot),

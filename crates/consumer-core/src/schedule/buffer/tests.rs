@@ -25,7 +25,7 @@ impl Shard {
     /// the messages after it.
     fn new(keys: &str, watermarks: Watermarks) -> Self {
         let mut shard = Shard {
-            buffer: Buffer::new(Gate::new(watermarks, Order::Key), SHARE, 128),
+            buffer: Buffer::new(Gate::new(watermarks, Order::Key), SHARE, 128, None),
             messages: Vec::new(),
             fetches: 0,
         };

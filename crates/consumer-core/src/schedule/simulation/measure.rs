@@ -60,12 +60,17 @@ impl World {
 
     /// Returns the longest wait of a healthy message that was published at `since` or later.
     pub(super) fn longest_healthy_wait(&self, since: Duration) -> Duration {
+        self.longest_wait(since, is_healthy)
+    }
+
+    /// Returns the longest wait of a selected message that was published at `since` or later.
+    pub(super) fn longest_wait(&self, since: Duration, filter: impl Fn(&Message) -> bool) -> Duration {
         let mut started_at = vec![self.now; self.messages.len()];
         for call in &self.calls {
             call.numbers.iter().for_each(|number| started_at[*number] = call.started_at);
         }
         let starts = self.messages.iter().zip(started_at);
-        let measured = starts.filter(|(message, _)| is_healthy(message) && message.published_at >= since);
+        let measured = starts.filter(|(message, _)| filter(message) && message.published_at >= since);
         measured.map(|(message, started_at)| started_at.saturating_sub(message.published_at)).max().unwrap()
     }
 

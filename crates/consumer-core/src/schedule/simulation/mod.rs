@@ -13,6 +13,7 @@
 //! | `fairness` | Tests of shares and rates |
 //! | `backlog` | Tests that no key of the backlog lane starves |
 //! | `memory` | Tests that retries leave other keys their memory |
+//! | `tenants` | Tests that one tenant's flood delays only that tenant |
 //! | `mutants` | Seeded mistakes, which those tests must catch |
 //!
 //! A failing schedule prints its seed. Set `TEST_SEED` to replay it.
@@ -27,5 +28,6 @@ mod mutants;
 mod oracle;
 mod random;
 mod tasks;
+mod tenants;
 mod workload;
 mod world;

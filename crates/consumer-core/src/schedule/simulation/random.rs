@@ -10,7 +10,7 @@ use super::workload::{random_messages, random_setup};
 use super::world::World;
 
 /// The seeds of the regular test.
-pub(super) const SEEDS: Range<u64> = 0..300;
+pub(super) const SEEDS: Range<u64> = 0..600;
 
 fn run(seed: u64) -> World {
     let mut rng = StdRng::seed_from_u64(seed);

@@ -32,6 +32,13 @@ pub(super) fn number_of(id: EntryId) -> Number {
     id.sequence as Number
 }
 
+fn key_text(tenant: Option<usize>, key: Key) -> Vec<u8> {
+    match tenant {
+        Some(tenant) => format!("{tenant}:{key}").into_bytes(),
+        None => key.to_string().into_bytes(),
+    }
+}
+
 pub(super) fn pick<T: Copy>(rng: &mut StdRng, choices: &[T]) -> T {
     choices[rng.random_range(0..choices.len())]
 }
@@ -47,6 +54,7 @@ pub(super) struct Setup {
     /// Whether a batch takes the sum of its messages' times, rather than the longest of them.
     pub(super) is_serial: bool,
     pub(super) order: Order,
+    pub(super) has_tenants: bool,
     pub(super) round_trip: Duration,
     /// Nothing is read before this time.
     pub(super) starts_at: Duration,
@@ -71,6 +79,7 @@ impl Default for Setup {
             is_pull: false,
             is_serial: false,
             order: Order::Key,
+            has_tenants: false,
             round_trip: millis(1),
             starts_at: Duration::ZERO,
             read_ahead: 128,
@@ -96,6 +105,7 @@ impl Setup {
             consumer_group: "g".to_owned(),
             concurrency: if self.is_pull { 1 } else { self.concurrency as u32 },
             order: self.order,
+            tenant_separator: self.has_tenants.then(|| ":".to_owned()),
             read_ahead: self.read_ahead,
             max_buffered: self.max_buffered,
             max_buffer_bytes: self.share * self.shards,
@@ -109,6 +119,8 @@ impl Setup {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Message {
     pub(super) key: Option<Key>,
+    /// The same for all messages of a key.
+    pub(super) tenant: Option<usize>,
     /// Selects the shard, modulo their number.
     pub(super) route: usize,
     pub(super) epoch: u64,
@@ -130,6 +142,7 @@ impl Message {
     pub(super) fn new(key: Key, handling_time: Duration) -> Self {
         Message {
             key: Some(key),
+            tenant: None,
             route: key,
             epoch: 0,
             size: 500,
@@ -151,7 +164,7 @@ impl Message {
     }
 
     pub(super) fn to_entry(self, number: Number) -> Entry {
-        let key_field = self.key.map(|key| (envelope::KEY.into(), key.to_le_bytes().to_vec()));
+        let key_field = self.key.map(|key| (envelope::KEY.into(), key_text(self.tenant, key)));
         let mut entry = Entry::new(String::new(), self.id(number), Vec::from_iter(key_field));
         entry.size = self.size;
         entry
@@ -176,9 +189,12 @@ impl EpochLimits {
             || (self.keyed.is_some_and(is_within) && message.key.is_some_and(is_key_free))
     }
 
-    pub(super) fn to_watermarks(&self) -> Watermarks {
-        let held_key =
-            |(key, epoch): (&Key, &u64)| HeldKey { key_hash: key_hash(&key.to_le_bytes()), epoch: *epoch };
+    pub(super) fn to_watermarks(&self, messages: &[Message]) -> Watermarks {
+        let tenant_of = |key: Key| messages.iter().find(|message| message.key == Some(key))?.tenant;
+        let held_key = |(key, epoch): (&Key, &u64)| HeldKey {
+            key_hash: key_hash(&key_text(tenant_of(*key), *key)),
+            epoch: *epoch,
+        };
         let held_keys = self.held.iter().map(held_key).collect();
         Watermarks::new(self.plain, self.keyed.map(|epoch| KeyWatermark::new(epoch, held_keys)))
     }
@@ -206,6 +222,7 @@ pub(super) fn random_setup(rng: &mut StdRng) -> Setup {
         faults_until: seconds(10),
         failure_rate: pick(rng, &[0.02, 0.2, 0.6]),
         has_crashes: rng.random_bool(0.4),
+        has_tenants: rng.random_bool(0.5),
         ..Setup::default()
     }
 }
@@ -228,6 +245,7 @@ pub(super) fn random_messages(rng: &mut StdRng, setup: &Setup) -> Vec<Message> {
         let handling_time = millis(if is_stuck { 4_000 } else { rng.random_range(1..=max_handling_time) });
         Message {
             key: (!rng.random_bool(keyless_rate)).then_some(key),
+            tenant: [Some(0), Some(0), Some(0), Some(1), None][key % 5],
             epoch,
             size: rng.random_range(100..=max_size),
             published_at,

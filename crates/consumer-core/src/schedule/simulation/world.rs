@@ -140,8 +140,11 @@ impl World {
         for (index, tasks) in self.shards.iter().enumerate() {
             let shard = self.shard(index);
             let waiting_in = |lane: Lane| {
-                let keys = self.scheduler.fair_queues[lane].keys(Turn::Fair);
-                keys.filter(|key| key.shard == tasks.id).map(|key| key.queue).collect()
+                let keys: Vec<_> = match lane {
+                    Lane::Tenant => self.scheduler.tenant_lane.keys().collect(),
+                    _ => self.scheduler.fair_queues[lane].keys(Turn::Fair).collect(),
+                };
+                keys.into_iter().filter(|key| key.shard == tasks.id).map(|key| key.queue).collect()
             };
             let mut ids = audit::check(&shard.buffer, waiting_in);
             ids.extend(shard.unacknowledged());
@@ -281,7 +284,7 @@ impl World {
     }
 
     fn set_epoch_limits(&mut self, limits: EpochLimits) {
-        let watermarks = limits.to_watermarks();
+        let watermarks = limits.to_watermarks(&self.messages);
         self.oracle.epoch_limits = limits;
         for index in 0..self.shards.len() {
             self.update(index, |shard| shard.buffer.set_watermarks(&watermarks));

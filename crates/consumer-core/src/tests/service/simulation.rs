@@ -80,3 +80,21 @@ fn hundreds_of_prime_suspects_end_one_after_another_beside_other_keys() {
     assert!(last_starts.windows(2).all(|pair| (2_000..2_100).contains(&(pair[1] - pair[0]).as_millis())));
     assert!(service.longest_healthy_wait(restarted_at) < SECOND);
 }
+
+#[test]
+fn new_owner_passes_a_flood_and_lists_its_postponed_key() {
+    let postponed = Message { end: |_, _| End::Declined(HOUR), ..Message::failing(0) };
+    let flood = (1..3_000).cycle().take(6_000).map(|key| Message::healthy(key, 100 * MILLISECOND));
+    let messages: Vec<Message> =
+        [postponed].into_iter().chain(flood).chain(healthy_traffic(1, 10 * SECOND)).collect();
+    for replace_process in [Service::deploy, Service::kill] {
+        let options = Options::with(|settings| settings.tenant_separator = Some(":".to_owned()));
+        let mut service = Service::start(Options { shards_per_stream: 4, ..options }, messages.clone());
+        service.run_for(3 * SECOND);
+        replace_process(&mut service);
+        service.run_for(7 * SECOND);
+        let wait = service.longest_healthy_wait(Duration::ZERO);
+        assert!(wait < SECOND, "{wait:?}");
+        assert_eq!(service.shards[0].listed(0).unwrap().state, KeyState::Delayed);
+    }
+}

@@ -1,6 +1,6 @@
 //! Draws the options of a consumer.
 
-use rsc_consumer_core::{BatchLimits, CallKind, Settings};
+use rsc_consumer_core::{BatchLimits, CallKind, Order, Settings};
 
 use crate::common::clock::millis;
 use crate::stream::world::{StreamWorld, member_id};
@@ -66,6 +66,9 @@ impl StreamWorld {
             consumer_name: format!("{}:{:04}", member_id(member_index), self.consumers.len()),
             concurrency: 1 << rng.below(4),
             order: self.params.order,
+            // All keys then belong to one tenant.
+            tenant_separator: (self.params.order == Order::Key && self.plan.has_tenants())
+                .then(|| "-".to_owned()),
             handler_timeout: millis(timing.rebalance),
             retry_delay: millis(rng.between(50, 500)),
             max_retry_delay: millis(rng.between(lease / 2, lease)),

@@ -1,0 +1,192 @@
+//! Divides the handlers of [`Lane::Tenant`] equally among the tenants, across all shards.
+//!
+//! Half of them go to the tenant with the fewest running keys, so that slow calls win a tenant no more
+//! handlers. The other half go to the tenants in rotation, so that a call which hangs does not stop its tenant.
+//!
+//! Each tenant has a [`Lane::Fresh`] and a [`Lane::Backlog`] of its own, in which its busy keys make way for
+//! its other keys.
+
+use std::collections::BTreeMap;
+use std::hash::Hash;
+use std::time::Duration;
+
+use foldhash::HashMap;
+
+use super::fair_queue::{FairQueue, Start, Turn};
+use super::lane::{Debts, Lane, PerLane};
+use crate::model::ids::TenantId;
+
+/// Where a key waits within [`Lane::Tenant`].
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Place {
+    pub(super) tenant: TenantId,
+    /// One of the tenant's own lanes.
+    pub(super) lane: Lane,
+}
+
+/// A tenant that has ready or running keys.
+#[derive(Debug)]
+struct Tenant<K> {
+    ready: PerLane<FairQueue<K>>,
+    debts: Debts,
+    /// The order that selects the next key of its `Backlog`.
+    backlog_turn: Turn,
+    running: usize,
+    /// Its position in the rotation.
+    sequence: u64,
+}
+
+#[derive(Debug)]
+struct RunningKey {
+    place: Place,
+    is_from_rotation: bool,
+    unsettled: usize,
+    /// The time that its tenant's lane was charged with in advance, until that is corrected.
+    expected_time: Duration,
+}
+
+#[derive(Debug)]
+pub(super) struct TenantLane<K> {
+    tenants: HashMap<TenantId, Tenant<K>>,
+    ready: HashMap<K, Place>,
+    running: HashMap<K, RunningKey>,
+    running_from_rotation: usize,
+    /// The tenants that have a ready key, by their sequence numbers.
+    rotation: BTreeMap<u64, TenantId>,
+    /// The same tenants by their numbers of running keys, and then by their sequence numbers.
+    by_running: BTreeMap<(usize, u64), TenantId>,
+    last_sequence: u64,
+}
+
+impl<K: Copy + Eq + Hash> Tenant<K> {
+    fn new(sequence: u64) -> Self {
+        Tenant {
+            ready: PerLane::default(),
+            debts: Debts::default(),
+            backlog_turn: Turn::Fair,
+            running: 0,
+            sequence,
+        }
+    }
+
+    fn next_lane(&self) -> Option<Lane> {
+        self.debts.next_lane(|lane| !self.ready[lane].is_empty())
+    }
+
+    fn turn_in(&self, lane: Lane) -> Turn {
+        if lane == Lane::Backlog { self.backlog_turn } else { Turn::Fair }
+    }
+}
+
+impl<K: Copy + Eq + Hash> TenantLane<K> {
+    pub(super) fn new() -> Self {
+        TenantLane {
+            tenants: HashMap::default(),
+            ready: HashMap::default(),
+            running: HashMap::default(),
+            running_from_rotation: 0,
+            rotation: BTreeMap::new(),
+            by_running: BTreeMap::new(),
+            last_sequence: 0,
+        }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.ready.is_empty()
+    }
+
+    /// Returns the ready keys, in no order.
+    #[cfg(test)]
+    pub(super) fn keys(&self) -> impl Iterator<Item = K> {
+        self.ready.keys().copied()
+    }
+
+    /// Adds a key that has become ready.
+    pub(super) fn push(&mut self, key: K, place: Place, start: Start) {
+        let start = match (place.lane, start) {
+            // Without a cost, the keys go in order of arrival.
+            (Lane::Fresh, Start::After { work, .. }) => Start::After { cost: Duration::ZERO, work },
+            _ => start,
+        };
+        self.ready.insert(key, place);
+        self.update(place.tenant, |tenant| tenant.ready[place.lane].push(key, start));
+    }
+
+    /// Removes a key that is no longer ready.
+    pub(super) fn remove(&mut self, key: K) {
+        if let Some(place) = self.ready.remove(&key) {
+            self.update(place.tenant, |tenant| tenant.ready[place.lane].remove(key));
+        }
+    }
+
+    fn is_turn_of_rotation(&self) -> bool {
+        let is_turn = self.running_from_rotation * 2 <= self.running.len() || mutant!(TenantsShareCalls);
+        is_turn && !mutant!(FewestRunningAlone)
+    }
+
+    /// Returns the key whose turn it is.
+    pub(super) fn next_key(&self) -> Option<K> {
+        let id = if self.is_turn_of_rotation() {
+            self.rotation.values().next()
+        } else {
+            self.by_running.values().next()
+        };
+        let tenant = self.tenants.get(id?)?;
+        let lane = tenant.next_lane()?;
+        tenant.ready[lane].keys(tenant.turn_in(lane)).next()
+    }
+
+    /// Notes that this many `messages` of the [next key](Self::next_key) were handed out.
+    pub(super) fn start(&mut self, key: K, messages: usize, expected_time: Duration) {
+        let Some(place) = self.ready.remove(&key) else { return };
+        let is_from_rotation = self.is_turn_of_rotation();
+        self.running_from_rotation += usize::from(is_from_rotation);
+        self.running.insert(key, RunningKey { place, is_from_rotation, unsettled: messages, expected_time });
+        self.last_sequence += 1;
+        let sequence = self.last_sequence;
+        self.update(place.tenant, |tenant| {
+            let turn = tenant.turn_in(place.lane);
+            tenant.ready[place.lane].start(key, turn);
+            if place.lane == Lane::Backlog {
+                tenant.backlog_turn = turn.other();
+            }
+            tenant.debts.start_call(place.lane, expected_time);
+            tenant.running += 1;
+            tenant.sequence = sequence;
+        });
+    }
+
+    /// Counts one message of a key as settled, if it has started in this lane.
+    pub(super) fn settle(&mut self, key: K, handler_time: Duration) {
+        let Some(running) = self.running.get_mut(&key) else { return };
+        running.unsettled -= 1;
+        let place = running.place;
+        let expected_time = std::mem::take(&mut running.expected_time);
+        let has_ended = running.unsettled == 0;
+        if has_ended {
+            self.running_from_rotation -= usize::from(running.is_from_rotation);
+            self.running.remove(&key);
+        }
+        self.update(place.tenant, |tenant| {
+            tenant.debts.end_call(place.lane, expected_time, handler_time);
+            tenant.running -= usize::from(has_ended);
+        });
+    }
+
+    /// Applies a change to a tenant, which is created if it is missing, and removed if it ends up without keys.
+    fn update(&mut self, id: TenantId, change: impl FnOnce(&mut Tenant<K>)) {
+        let tenant = self.tenants.entry(id).or_insert_with(|| {
+            self.last_sequence += 1;
+            Tenant::new(self.last_sequence)
+        });
+        self.rotation.remove(&tenant.sequence);
+        self.by_running.remove(&(tenant.running, tenant.sequence));
+        change(tenant);
+        if tenant.next_lane().is_some() {
+            self.rotation.insert(tenant.sequence, id);
+            self.by_running.insert((tenant.running, tenant.sequence), id);
+        } else if tenant.running == 0 {
+            self.tenants.remove(&id);
+        }
+    }
+}
