@@ -34,6 +34,10 @@ pub struct Problem {
     /// the `MESSAGES` role.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key: Option<FieldText>,
+    /// For `BEHIND`, the first 256 bytes of the name of the tenant that has the most waiting messages. It
+    /// needs the `MESSAGES` role.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tenant: Option<FieldText>,
     /// When it started, if known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub since: Option<Timestamp>,
@@ -62,6 +66,7 @@ impl Problem {
             next_step: None,
             common_error: None,
             key: None,
+            tenant: None,
             since: None,
             until: None,
         }

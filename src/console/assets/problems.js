@@ -25,6 +25,11 @@ export function keyLine(key, group) {
   return h("p", { class: "message" }, "Key: ", isolated(listedKey(key, group)));
 }
 
+/** Renders a tenant's name, which is untrusted text. */
+function tenantLine(tenant) {
+  return h("p", { class: "message" }, "Tenant with the largest backlog: ", isolated(listedKey(tenant)));
+}
+
 /** Renders a handler's error, which is untrusted text. */
 function errorLine(error) {
   return h("p", { class: "message" }, "Commonest error: ", h("code", {}, isolated(error)));
@@ -56,7 +61,7 @@ export class Problems {
   }
 
   row(problem) {
-    const { kind, severity, memberId, detail, commonError, key, since, until } = problem;
+    const { kind, severity, memberId, detail, commonError, key, tenant, since, until } = problem;
     const { group, session, onChange } = this;
     const times = [
       since ? fact("for", elapsed(millis(since))) : null,
@@ -75,6 +80,7 @@ export class Problems {
       h("p", { class: "message" }, detail),
       commonError ? errorLine(commonError) : null,
       key ? keyLine(key, group) : null,
+      tenant ? tenantLine(tenant) : null,
       nextStep(problem.nextStep, { group, session, onChange, id: `${kind}-${memberId}` }),
     );
   }

@@ -87,7 +87,7 @@ async fn every_instance_keeps_a_history_until_the_group_is_deleted() {
 }
 
 #[tokio::test]
-async fn error_of_failing_keys_needs_the_messages_role() {
+async fn error_and_tenant_of_a_problem_need_the_messages_role() {
     let users = "[security]\nusers = [\n\
         { username = 'root', password = 'pw', roles = ['ADMIN'] },\n\
         { username = 'viewer', password = 'pw', roles = ['READ'] },\n]\n";
@@ -103,6 +103,11 @@ async fn error_of_failing_keys_needs_the_messages_role() {
         json!({"id": "5-0", "state": "FAILING", "attempts": 1, "lastError": "s3cret", "queueLength": 1});
     let report = json!({"memberId": "m1", "harmed": {"failing": 10, "outOf": 10}, "keys": [row]});
     run(&redis, &format!("HSET orders:{{orders:1}}:billing:mailbox report {report}")).await;
+    run(&redis, "XADD orders:2 5-0 a b").await;
+    run(&redis, "XREADGROUP GROUP billing m1 STREAMS orders:2 >").await;
+    let tenants = json!({"separator": ":", "backlogs": [{"hash": 1, "waiting": 10}], "largest": "s3cret"});
+    let report = json!({"memberId": "m1", "queuedId": "5-0", "tenants": tenants});
+    run(&redis, &format!("HSET orders:{{orders:2}}:billing:mailbox report {report}")).await;
 
     let api = secure.api();
     let get = async |user: &str, path: &str| {
@@ -110,6 +115,10 @@ async fn error_of_failing_keys_needs_the_messages_role() {
         api.send(request.basic_auth(user, Some("pw"))).await.success().to_string()
     };
     wait_until("health has the problem", async || get("root", "health").await.contains("FAILING")).await;
+    wait_until("a problem names the tenant", async || {
+        get("root", "lag").await.contains(r#""tenant":"s3cret""#)
+    })
+    .await;
     let group =
         ["", "/lag", "/members", "/assignments"].map(|view| format!("streams/orders/groups/billing{view}"));
     for path in group.iter().map(String::as_str).chain(["groups", "lag"]) {

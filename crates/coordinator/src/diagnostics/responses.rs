@@ -54,7 +54,7 @@ pub async fn add_problems(coordinator: &Coordinator, list: &mut LagList) {
         .await;
 }
 
-/// Adds the error and the key that a group's problems are about. The caller must have the `MESSAGES` role.
+/// Adds the error, key and tenant that a group's problems are about. The caller must have the `MESSAGES` role.
 pub fn add_message_data(coordinator: &Coordinator, group: &GroupKey, problems: &mut [Problem]) {
     // A later problem of this kind is about another node, or about eviction.
     if let Some(problem) = problems.iter_mut().find(|problem| problem.kind == ProblemKind::RedisMemory) {
@@ -62,5 +62,8 @@ pub fn add_message_data(coordinator: &Coordinator, group: &GroupKey, problems: &
     }
     for problem in problems.iter_mut().filter(|problem| problem.kind == ProblemKind::Failing) {
         problem.common_error = coordinator.lag().common_error(group);
+    }
+    for problem in problems.iter_mut().filter(|problem| problem.kind == ProblemKind::Behind) {
+        problem.tenant = coordinator.lag().largest_tenant(group, &problem.shards);
     }
 }

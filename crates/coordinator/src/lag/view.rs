@@ -4,10 +4,11 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use rsc_actors::runtime::time::millis;
-use rsc_protocol::GroupKey;
 use rsc_protocol::lag::{GroupLag, LagHistory, LagList, ShardLag};
+use rsc_protocol::monitoring::FieldText;
 use rsc_protocol::problems::{ProblemKind, Severity};
 use rsc_protocol::streams::StreamSummary;
+use rsc_protocol::{GroupKey, ShardSet};
 use tokio::time::Instant;
 
 use super::history::History;
@@ -39,6 +40,12 @@ impl Sampler {
     #[must_use]
     pub fn common_error(&self, group: &GroupKey) -> Option<String> {
         self.groups.get(group)?.sample.as_ref()?.failures.as_ref()?.common_error.clone()
+    }
+
+    /// Returns the tenant that has the most waiting messages in some of a group's shards. It is message data too.
+    #[must_use]
+    pub fn largest_tenant(&self, group: &GroupKey, shards: &ShardSet) -> Option<FieldText> {
+        self.groups.get(group)?.sample.as_ref()?.largest_tenant(shards.iter())
     }
 
     /// Returns a group's lag and rates of the last 15 minutes, as this instance has sampled them.

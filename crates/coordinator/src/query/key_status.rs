@@ -84,7 +84,7 @@ impl KeyViews {
         let status_in = |shard: u32| {
             let (view, retained) = self.0.get(&shard)?;
             Some(
-                ShardStatus::new(group, shard, owners.get(&shard).copied(), view)
+                ShardStatus::new(group, shard, owners.get(&shard).copied(), view, key)
                     .with_retained(retained, hash),
             )
         };
@@ -115,7 +115,7 @@ pub(crate) fn shards_being_read(group: &Group) -> ShardSet {
 }
 
 impl ShardStatus {
-    fn new(group: &Group, shard: u32, owner: Option<&str>, view: &KeyView) -> Self {
+    fn new(group: &Group, shard: u32, owner: Option<&str>, view: &KeyView, key: &FieldText) -> Self {
         let is_from_owner = |report: &&ShardReport| {
             owner.is_some_and(|owner| report.is_from(owner, group.instance_id_of(owner)))
         };
@@ -135,8 +135,11 @@ impl ShardStatus {
             Some(_) => row_of_owner(row, view),
             None => row_of_former_owner(row, view),
         });
-        let late_unlisted =
-            report.and_then(|report| report.unlisted_id).filter(|id| id.milliseconds <= view.late_until_ms);
+        let unlisted_id = report.and_then(|report| match &report.tenants {
+            Some(tenants) => tenants.unlisted_id_for(key.as_ref()),
+            None => report.unlisted_id,
+        });
+        let late_unlisted = unlisted_id.filter(|id| id.milliseconds <= view.late_until_ms);
         ShardStatus {
             shard,
             row: rows.min_by_key(|row| row.id),

@@ -52,6 +52,8 @@ pub(crate) struct Activity {
     longest_queue: u64,
     /// The start of that key. It is message data, which must stay out of a problem's texts.
     longest_key: Option<FieldText>,
+    /// The name of the tenant with the most waiting messages, which is message data too, and their number.
+    largest_tenant: Option<(FieldText, u64)>,
     pub(crate) has_idle_handlers: bool,
 }
 
@@ -78,6 +80,18 @@ pub(crate) struct Failing {
     /// When the first of them began to fail.
     pub(crate) since: Instant,
     oldest_id: EntryId,
+}
+
+impl Sample {
+    /// Returns the name of the tenant that has the most waiting messages in these shards.
+    pub(crate) fn largest_tenant(&self, shards: impl Iterator<Item = u32>) -> Option<FieldText> {
+        let mut totals: BTreeMap<&[u8], u64> = BTreeMap::new();
+        for (name, waiting) in shards.filter_map(|shard| self.activity.get(&shard)?.largest_tenant.as_ref()) {
+            let total = totals.entry(&name.0).or_default();
+            *total = total.saturating_add(*waiting);
+        }
+        totals.into_iter().max_by_key(|(_, total)| *total).map(|(name, _)| FieldText(name.to_vec()))
+    }
 }
 
 impl Activity {
@@ -143,6 +157,10 @@ impl Activity {
             }),
             longest_queue: longest.map_or(0, |row| row.queue_length),
             longest_key: longest.and_then(|row| row.key.clone()),
+            largest_tenant: report
+                .tenants
+                .as_ref()
+                .and_then(|tenants| Some((tenants.largest.clone()?, tenants.backlogs.first()?.waiting))),
             has_idle_handlers: report.has_idle_handlers,
             ..of_member
         }

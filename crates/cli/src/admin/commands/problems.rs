@@ -48,11 +48,16 @@ fn headline(prefix: &str, Problem { kind, severity, title, .. }: &Problem) -> St
 fn lines<'p>(prefix: &str, names: Names<'_>, problems: impl IntoIterator<Item = &'p Problem>) -> Vec<String> {
     let mut lines = Vec::new();
     for problem in problems {
-        let Problem { detail, next_step, common_error, key, .. } = problem;
+        let Problem { detail, next_step, common_error, key, tenant, .. } = problem;
         lines.push(headline(prefix, problem));
         lines.push(escaped(&format!("  {detail}")));
         lines.extend(common_error.iter().map(|error| escaped(&format!("  commonest error: \"{error}\""))));
         lines.extend(key.iter().map(|key| format!("  {}", describe_key(key))));
+        lines.extend(
+            tenant
+                .iter()
+                .map(|name| escaped(&format!("  tenant with the largest backlog: \"{}\"", key_text(name)))),
+        );
         lines.extend(next_step.iter().map(|step| format!("  {}", describe_step(step, names))));
     }
     lines
