@@ -95,6 +95,11 @@ export interface ConsumerOptions extends ConnectionOptions {
   order?: "key" | "shard";
   /** The field with the key of messages that other producers, such as Debezium, have written. */
   keyField?: string;
+  /**
+   * Ends the tenant's name in a key, such as `":"` for `acme:order-7`. One tenant's flood then
+   * delays only that tenant. It has 1 to 16 bytes, and cannot be combined with `order: "shard"`.
+   */
+  tenantSeparator?: string;
   /** Unique among running consumers. Default: the host name and a random suffix. */
   memberId?: string;
   /** `xackdel` deletes acknowledged messages, and `auto` does so if Redis can. Default: `xack`. */
@@ -132,6 +137,7 @@ export const CONSUMER_OPTIONS: Kinds<ConsumerOptions> = {
   will: "switch",
   order: "string",
   keyField: "string",
+  tenantSeparator: "string",
   memberId: "string",
   ackMode: "string",
   readAhead: "number",

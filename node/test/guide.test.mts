@@ -48,7 +48,7 @@ async function serve(context: TestContext, listener: RequestListener): Promise<s
 
 before(async () => {
   await mkdir("build/guide", { recursive: true });
-  for (const guide of ["node", "failures", "long-jobs", "shutdown", "crashes", "batches"]) {
+  for (const guide of ["node", "failures", "long-jobs", "shutdown", "crashes", "batches", "tenants"]) {
     for (const [index, code] of (await readExamples(guide)).entries()) {
       // Another program may be using the example's port.
       await writeFile(
@@ -248,4 +248,12 @@ test("the batches guide handles its order", async (context) => {
   const consumer = await start(context, "batches-0");
   await waitFor(() => consumer.output.includes("inserted [12]"));
   await waitFor(() => orders.isConsumed());
+});
+
+test("the tenants guide handles its order", async (context) => {
+  await using deployment = await Deployment.start();
+  const orders = await deployment.createStream("orders", "billing");
+  await orders.publish("acme:order-7", { amount: 12 });
+  const consumer = await start(context, "tenants-0");
+  await waitFor(() => consumer.output.includes("handled acme:order-7"));
 });

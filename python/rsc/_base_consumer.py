@@ -115,6 +115,7 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
         concurrency: int | None = None,
         order: Literal["key", "shard"] = "key",
         key_field: str | None = None,
+        tenant_separator: str | None = None,
         on_assigned: Callable[[Shard], R] | None = None,
         on_revoked: Callable[[Shard], R] | None = None,
         on_lost: Callable[[Shard], R] | None = None,
@@ -157,6 +158,9 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
             order: Whether the messages of a key or of a whole shard are handled one at a time.
             key_field: The field with the key of messages that other producers, such as Debezium,
                 have written. Default: such messages have no key, and are handled one at a time.
+            tenant_separator: Ends the tenant's name in a key, such as ":" for "acme:order-7". One
+                tenant's flood then delays only that tenant. It has 1 to 16 bytes, and cannot be
+                combined with `order="shard"`. Default: keys have no tenants.
             on_assigned: Runs before a shard's first message is read.
             on_revoked: Runs after a shard's last message. The next owner waits for it.
             on_lost: Runs instead of `on_revoked` if the consumer or its drain timed out.
@@ -202,6 +206,7 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
             "concurrency": check.optional_count("concurrency", concurrency, high=1000),
             "order": check.choice("order", order, "key", "shard"),
             "key_field": check.optional_text("key_field", key_field),
+            "tenant_separator": check.optional_text("tenant_separator", tenant_separator),
             "callbacks": list(self._callbacks),
             "max_deliveries": check.optional_count("max_deliveries", max_deliveries),
             "ack_mode": check.choice("ack_mode", ack_mode, "xack", "xackdel", "auto"),

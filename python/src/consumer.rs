@@ -29,6 +29,7 @@ struct Settings {
     will: bool,
     member_id: Option<String>,
     key_field: Option<String>,
+    tenant_separator: Option<String>,
     handler_timeout: Option<Duration>,
     retry_for: Option<Duration>,
     max_deliveries: Option<u64>,
@@ -55,7 +56,7 @@ impl Settings {
             });
         apply!(builder, self, member_id, retry_for, max_deliveries, read_ahead, max_buffer_bytes);
         apply!(builder, self, max_connections, retry_delay, max_retry_delay, drain_timeout, stalled_after);
-        apply!(builder, self, concurrency, key_field, handoff_wait, handler_timeout);
+        apply!(builder, self, concurrency, key_field, tenant_separator, handoff_wait, handler_timeout);
         if !self.will {
             builder = builder.without_will();
         }

@@ -27,6 +27,7 @@ TUTORIAL = "docs/getting-started.md"
 BATCHES = "docs/guides/batches.md"
 CRASHES = "docs/guides/crashes.md"
 FAILURES = "docs/guides/failures.md"
+TENANTS = "docs/guides/tenants.md"
 LONG_JOBS = "docs/guides/long-jobs.md"
 PRODUCTION = "docs/production.md"
 SHUTDOWN = "docs/guides/shutdown.md"
@@ -167,20 +168,19 @@ def test_documented_consumer_handles_each_documented_producer(
     consumer.finish()
 
 
-def test_documented_rate_limit_lets_other_tenants_pass_a_flood(
+def test_tenants_guide_lets_another_tenant_pass_a_flood(
     servers: Servers, new_stream: Callable[..., Stream]
 ) -> None:
     flood = 2_000
     stream = new_stream(group="billing")
     with stream.producer() as producer:
-        producer.publish_batch((f"flood-{n}", {"tenant": "flood"}) for n in range(flood))
-        producer.publish("other", {"tenant": "other"})
-    consumer = start(servers, snippet(GUIDE, 4), stream)
+        producer.publish_batch((f"acme:{n}", n) for n in range(flood))
+        producer.publish("other:1", 1)
+    slow_example = snippet(TENANTS, 0).replace("    print(", "    time.sleep(0.1)\n    print(")
+    consumer = start(servers, f"import time\n{slow_example}", stream)
 
-    consumer.wait_for("other {'tenant': 'other'}")
-    before_other = consumer.log.read_text().split("other {")[0]
-    assert before_other.count("flood-") < flood / 2
-    consumer.wait_for("flood-300 ")
+    consumer.wait_for("other:1")
+    assert consumer.log.read_text().split("other:1")[0].count("acme:") < flood / 2
 
     consumer.process.send_signal(signal.SIGTERM)
     consumer.finish()

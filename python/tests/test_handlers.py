@@ -529,6 +529,17 @@ def test_key_field_isolates_the_keys_of_another_producer(stream: Stream) -> None
     assert calls == {("bad", 0), ("good", 2)}
 
 
+def test_status_is_behind_only_for_the_tenant_that_floods_a_key_field(stream: Stream) -> None:
+    for n in range(1, 1_000):
+        stream.redis.xadd(f"{stream.name}:0", {"key": f"acme:{n}", "data": n}, id=f"{n}-0")
+    consumer = stream.consumer(key_field="key", tenant_separator=":", concurrency=1)
+    group = rsc.Group(stream.name, stream.group, coordinator=stream.urls["coordinator"])
+
+    with group, running(consumer, lambda _: time.sleep(0.1)):
+        keys = ["acme:999", "other:1"]
+        wait_until(lambda: [group.key_status(key).state for key in keys] == ["BEHIND", "OK"])
+
+
 def divide_by_zero(message: rsc.Message) -> None:
     divmod(1, 0)
 

@@ -49,6 +49,7 @@ const ADVANCED_OPTIONS: &[&str] = &[
     // Consumers.
     "order",
     "key-field",
+    "tenant-separator",
     "drain-timeout",
     "handoff-wait",
     "member-id",

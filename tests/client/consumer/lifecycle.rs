@@ -281,6 +281,11 @@ async fn rejects_invalid_settings() {
     for (builder, expected) in [
         (builder().concurrency(0), "concurrency: must be between 1 and 1000"),
         (builder().read_ahead(0), "read_ahead: must be between 1 and 10000"),
+        (builder().tenant_separator(""), "tenant_separator: must have between 1 and 16 bytes"),
+        (
+            builder().tenant_separator(":").order(rsc_client::consumer::Order::Shard),
+            "tenant_separator: cannot be combined with shard order",
+        ),
         (builder().max_deliveries(0), "max_deliveries"),
         (builder().max_buffer_bytes(0), "max_buffer_bytes: must be at least 1"),
         (builder().max_connections(1), "max_connections: must be at least 2"),

@@ -11,6 +11,7 @@ use futures_util::FutureExt;
 use rsc_consumer_core::{Callback, Order, RetryPolicy, Settings};
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::names::check_member_id;
+use rsc_protocol::tenants::MAX_SEPARATOR_BYTES;
 use rsc_protocol::{GroupKey, envelope};
 use rsc_redis::{CommandError, ConnectionSettings, IoRuntime, RedisClientError, RedisMode};
 use tokio::runtime::Handle;
@@ -218,6 +219,17 @@ impl ConsumerBuilder {
     /// one shard, because a resize cannot hold back a plain `XADD` (protocol: "Message order").
     pub fn key_field(mut self, name: impl Into<String>) -> Self {
         self.options.core.key_field = Some(name.into());
+        self
+    }
+
+    /// Shares the handlers between tenants, so that one tenant's flood of keys delays only that tenant.
+    /// Default: none, so the handlers are shared between keys.
+    ///
+    /// A key's tenant is the part before the first `separator`: with `":"`, the key `acme:order-7` belongs to
+    /// `acme`. A key without the separator has no tenant (protocol: "Tenants"). The separator must have 1 to
+    /// 16 bytes, and cannot be combined with [`Order::Shard`].
+    pub fn tenant_separator(mut self, separator: impl Into<String>) -> Self {
+        self.options.core.tenant_separator = Some(separator.into());
         self
     }
 
@@ -615,6 +627,20 @@ impl ConsumerBuilder {
             && (name.is_empty() || envelope::is_reserved(name.as_bytes()))
         {
             return Err(StartError::invalid_setting("key_field", "must not be empty or a reserved field"));
+        }
+        if let Some(separator) = &options.tenant_separator {
+            if !(1..=MAX_SEPARATOR_BYTES).contains(&separator.len()) {
+                return Err(StartError::invalid_setting(
+                    "tenant_separator",
+                    "must have between 1 and 16 bytes",
+                ));
+            }
+            if options.order == Order::Shard {
+                return Err(StartError::invalid_setting(
+                    "tenant_separator",
+                    "cannot be combined with shard order",
+                ));
+            }
         }
         if options.member_id.is_empty() {
             return Err(StartError::invalid_setting("member_id", "must not be empty"));

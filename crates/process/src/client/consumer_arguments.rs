@@ -24,6 +24,10 @@ pub struct ConsumerArguments {
     /// [default: such messages keep shard order]
     #[arg(long, value_name = "NAME", help_heading = CONSUMING)]
     key_field: Option<String>,
+    /// Text that ends the tenant's name in a key, such as ":" for acme:order-7. One tenant's flood then
+    /// delays only that tenant [default: keys have no tenants]
+    #[arg(long, value_name = "TEXT", help_heading = CONSUMING)]
+    tenant_separator: Option<String>,
     /// Time after which a handler is cancelled and counts as failed
     #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = humantime::parse_duration, help_heading = CONSUMING)]
     handler_timeout: Duration,
@@ -135,6 +139,9 @@ impl ConsumerArguments {
         }
         if let Some(name) = &self.key_field {
             builder = builder.key_field(name);
+        }
+        if let Some(separator) = &self.tenant_separator {
+            builder = builder.tenant_separator(separator);
         }
         if let Some(messages) = self.read_ahead {
             builder = builder.read_ahead(messages);
