@@ -515,6 +515,11 @@ impl Call {
         self.stage = CallStage::Running { since: step.now, is_reported_slow: false };
         for (index, attempt) in self.attempts.iter_mut().flatten().enumerate() {
             let Some(session) = sessions.by_shard_id(attempt.taken.shard()) else { continue };
+            let slot = &attempt.taken.slot;
+            if slot.is_untried_with_tenant() && session.state.has_read(&slot.entry) {
+                let consumer = &mut *step.consumer;
+                consumer.recent_keys.add(attempt.taken.shard(), &slot.entry, &consumer.scheduler, step.now);
+            }
             attempt.start(index == 0, step.now);
             self.open_tickets += 1;
             step.consumer.touch(session.state.id);

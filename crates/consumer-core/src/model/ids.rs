@@ -1,7 +1,5 @@
 //! The identifiers by which the parts of the core and its driver refer to each other.
 
-use std::num::NonZeroU32;
-
 use rsc_protocol::hash::key_hash;
 
 use rsc_protocol::monitoring::EntryId;
@@ -62,14 +60,14 @@ pub(crate) enum Task {
 
 /// The hash of a tenant's name. A collision only makes two tenants share their turns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct TenantId(NonZeroU32);
+pub(crate) struct TenantId(u32);
 
 impl TenantId {
     pub(crate) fn of(name: &[u8]) -> Self {
-        TenantId(NonZeroU32::new(key_hash(name)).unwrap_or(NonZeroU32::MIN))
+        TenantId(key_hash(name))
     }
 
     pub(crate) fn name_hash(self) -> u32 {
-        self.0.get()
+        self.0
     }
 }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::slot::{Isolation, Slot, StoredCount};
+use crate::model::ids::TenantId;
 use crate::model::settings::BatchLimits;
 
 /// A call that takes this long is worth keeping quick keys away from.
@@ -25,6 +26,8 @@ pub(super) struct Batch {
     pub(super) has_retries: bool,
     /// Whether its only message is a [prime suspect](Slot::is_prime_suspect).
     pub(super) has_prime_suspect: bool,
+    /// Present if only the keys of this tenant may join.
+    pub(super) only_tenant: Option<TenantId>,
     /// The size that every batch of retries may have, however small their own limits are.
     retry_size: usize,
     /// Whether its messages have [`StoredCount::Started`].
@@ -42,6 +45,7 @@ impl Batch {
             longest_key_time: Duration::ZERO,
             has_retries: false,
             has_prime_suspect: false,
+            only_tenant: None,
             retry_size,
             is_started: false,
         }

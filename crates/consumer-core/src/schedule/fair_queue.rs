@@ -99,6 +99,10 @@ impl<K: Copy + Eq + Hash> FairQueue<K> {
         self.by_work.insert(waiting.by_work, key);
     }
 
+    pub(super) fn contains(&self, key: K) -> bool {
+        self.keys.contains_key(&key)
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.keys.is_empty()
     }

@@ -49,6 +49,8 @@ pub(super) enum NextStep {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Demand {
     pub(super) messages: usize,
+    /// The further messages that wait for a running call of their own key.
+    pub(super) behind_calls: usize,
     /// The keys that count towards the tenant's window, because they are neither busy nor declined.
     pub(super) window_keys: usize,
     /// The size of those keys' first messages.
@@ -59,6 +61,7 @@ impl Demand {
     /// Updates a sum of which one part has changed.
     pub(super) fn replace_part(&mut self, former: Demand, new: Demand) {
         self.messages = self.messages - former.messages + new.messages;
+        self.behind_calls = self.behind_calls - former.behind_calls + new.behind_calls;
         self.window_keys = self.window_keys - former.window_keys + new.window_keys;
         self.window_bytes = self.window_bytes - former.window_bytes + new.window_bytes;
     }
@@ -229,10 +232,6 @@ impl KeyQueue {
         }
     }
 
-    pub(super) fn is_in_tenant_lane(&self) -> bool {
-        self.is_in_tenant_lane
-    }
-
     /// Returns where a key that is ready waits within [`Lane::Tenant`].
     pub(super) fn place(&self) -> Option<Place> {
         let lane = if self.counts_towards_window() { Lane::Fresh } else { Lane::Backlog };
@@ -244,6 +243,9 @@ impl KeyQueue {
     }
 
     pub(super) fn demand(&self) -> Demand {
+        if self.is_handed_out(0) && self.pool() != Pool::Retry {
+            return Demand { behind_calls: self.len() - self.taken.len(), ..Demand::default() };
+        }
         let is_waiting = matches!(self.state.wait(), Some(Wait::Payload | Wait::Handler(_)));
         if !is_waiting || self.last_attempt() == LastAttempt::Failed {
             return Demand::default();
@@ -253,7 +255,9 @@ impl KeyQueue {
             None => self.parked.front().map(Parked::size),
         };
         match first_size.filter(|_| self.counts_towards_window()) {
-            Some(window_bytes) => Demand { messages: self.len(), window_keys: 1, window_bytes },
+            Some(window_bytes) => {
+                Demand { messages: self.len(), behind_calls: 0, window_keys: 1, window_bytes }
+            }
             None => Demand { messages: self.len(), ..Demand::default() },
         }
     }
@@ -291,7 +295,7 @@ impl KeyQueue {
         };
         if is_repeated && !mutant!(RetriesShareWindows) {
             Pool::Retry
-        } else if self.is_in_tenant_lane {
+        } else if self.is_in_tenant_lane && !self.is_busy() {
             Pool::Tenant
         } else {
             Pool::Window

@@ -335,14 +335,19 @@ impl Scheduler {
         let lane = self.next_lane(now)?;
         let turn = if lane == Lane::Backlog { self.backlog_turns.next_turn() } else { Turn::Fair };
         let mut batch = Batch::new(limits, self.retry_batch_size);
+        // A tenant that makes its batch fail would send the others to the end of the waiting retries.
+        let may_mix_tenants = self.fair_queues[Lane::Retry].is_empty();
+        if lane == Lane::Tenant && !may_mix_tenants {
+            batch.only_tenant = self.tenant_lane.next_tenant();
+        }
         self.fill(&mut batch, lane, turn, now, &mut hand_out);
         // Without tenants, these two lanes would be one. Dividing them must not make batches shorter.
         match lane {
-            Lane::Fresh if self.has_work_in(Lane::Tenant) => {
+            Lane::Fresh if may_mix_tenants && self.has_work_in(Lane::Tenant) => {
                 self.fill(&mut batch, Lane::Tenant, turn, now, &mut hand_out)
             }
-            Lane::Tenant => self.fill(&mut batch, Lane::Fresh, turn, now, &mut hand_out),
-            Lane::Fresh | Lane::Backlog | Lane::Retry => {}
+            Lane::Tenant if may_mix_tenants => self.fill(&mut batch, Lane::Fresh, turn, now, &mut hand_out),
+            Lane::Fresh | Lane::Tenant | Lane::Backlog | Lane::Retry => {}
         }
         if batch.len == 0 {
             return None;
@@ -394,6 +399,9 @@ impl Scheduler {
 
     /// Returns whether a read or fetch is about to bring messages for `lane`.
     fn is_expected(&self, lane: Lane, now: Duration) -> bool {
+        if lane == Lane::Tenant && self.settings.tenant_separator.is_none() {
+            return false;
+        }
         let mut shards = self.shards.iter().map(|entry| &entry.shard);
         shards.any(|shard| shard.expects(lane, now) && (lane != Lane::Fresh || self.may_read(shard)))
     }
@@ -412,7 +420,7 @@ impl Scheduler {
             batch.max_bytes = self.settings.max_buffer_bytes / 2 / self.settings.concurrency.max(1) as usize;
         }
         while !batch.is_full()
-            && let Some(key) = self.next_key(lane, turn, now)
+            && let Some(key) = self.next_key(batch, lane, turn, now)
         {
             let former_len = batch.len;
             let former_time = batch.expected_time;
@@ -430,14 +438,17 @@ impl Scheduler {
         }
     }
 
-    fn next_key(&mut self, lane: Lane, turn: Turn, now: Duration) -> Option<KeyId> {
+    fn next_key(&mut self, batch: &Batch, lane: Lane, turn: Turn, now: Duration) -> Option<KeyId> {
         match lane {
             Lane::Fresh => {
                 let shard = self.rotation.current(now)?;
                 let queue = self.shard(shard).buffer.next_fresh()?;
                 Some(KeyId { shard, queue })
             }
-            Lane::Tenant => self.tenant_lane.next_key(),
+            Lane::Tenant => {
+                let tenant = batch.only_tenant.or_else(|| self.tenant_lane.next_tenant())?;
+                self.tenant_lane.next_key(tenant)
+            }
             Lane::Backlog | Lane::Retry => self.fair_queues[lane].keys(turn).next(),
         }
     }

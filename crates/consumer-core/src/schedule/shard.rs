@@ -279,7 +279,9 @@ impl Shard {
     pub(super) fn expect_more(&mut self, lane: Lane, now: Duration) {
         let is_expected = match lane {
             Lane::Fresh => self.buffer.has_unread(),
-            Lane::Tenant => self.buffer.needs_fetch_into(Pool::Tenant),
+            Lane::Tenant => {
+                self.buffer.needs_fetch_into(Pool::Tenant) || self.buffer.needs_fetch_into(Pool::Window)
+            }
             Lane::Backlog => self.buffer.needs_fetch_into(Pool::Window),
             Lane::Retry => false,
         };

@@ -2,6 +2,7 @@
 //!
 //! Half of them go to the tenant with the fewest running keys, so that slow calls win a tenant no more
 //! handlers. The other half go to the tenants in rotation, so that a call which hangs does not stop its tenant.
+//! The rotation shares time rather than calls, because a single handler cannot be divided.
 //!
 //! Each tenant has a [`Lane::Fresh`] and a [`Lane::Backlog`] of its own, in which its busy keys make way for
 //! its other keys.
@@ -32,7 +33,9 @@ struct Tenant<K> {
     /// The order that selects the next key of its `Backlog`.
     backlog_turn: Turn,
     running: usize,
-    /// Its position in the rotation.
+    /// The handler time of its last message, which is the cost of its next turn in the rotation.
+    last_message_time: Duration,
+    /// Rises with each of its turns.
     sequence: u64,
 }
 
@@ -51,8 +54,8 @@ pub(super) struct TenantLane<K> {
     ready: HashMap<K, Place>,
     running: HashMap<K, RunningKey>,
     running_from_rotation: usize,
-    /// The tenants that have a ready key, by their sequence numbers.
-    rotation: BTreeMap<u64, TenantId>,
+    /// The tenants that have a ready key.
+    rotation: FairQueue<TenantId>,
     /// The same tenants by their numbers of running keys, and then by their sequence numbers.
     by_running: BTreeMap<(usize, u64), TenantId>,
     last_sequence: u64,
@@ -65,6 +68,7 @@ impl<K: Copy + Eq + Hash> Tenant<K> {
             debts: Debts::default(),
             backlog_turn: Turn::Fair,
             running: 0,
+            last_message_time: Duration::ZERO,
             sequence,
         }
     }
@@ -85,7 +89,7 @@ impl<K: Copy + Eq + Hash> TenantLane<K> {
             ready: HashMap::default(),
             running: HashMap::default(),
             running_from_rotation: 0,
-            rotation: BTreeMap::new(),
+            rotation: FairQueue::default(),
             by_running: BTreeMap::new(),
             last_sequence: 0,
         }
@@ -124,14 +128,18 @@ impl<K: Copy + Eq + Hash> TenantLane<K> {
         is_turn && !mutant!(FewestRunningAlone)
     }
 
-    /// Returns the key whose turn it is.
-    pub(super) fn next_key(&self) -> Option<K> {
-        let id = if self.is_turn_of_rotation() {
-            self.rotation.values().next()
+    /// Returns the tenant whose turn it is.
+    pub(super) fn next_tenant(&self) -> Option<TenantId> {
+        if self.is_turn_of_rotation() {
+            self.rotation.keys(Turn::Fair).next()
         } else {
-            self.by_running.values().next()
-        };
-        let tenant = self.tenants.get(id?)?;
+            self.by_running.values().next().copied()
+        }
+    }
+
+    /// Returns the key whose turn it is within a tenant.
+    pub(super) fn next_key(&self, id: TenantId) -> Option<K> {
+        let tenant = self.tenants.get(&id)?;
         let lane = tenant.next_lane()?;
         tenant.ready[lane].keys(tenant.turn_in(lane)).next()
     }
@@ -144,6 +152,7 @@ impl<K: Copy + Eq + Hash> TenantLane<K> {
         self.running.insert(key, RunningKey { place, is_from_rotation, unsettled: messages, expected_time });
         self.last_sequence += 1;
         let sequence = self.last_sequence;
+        self.rotation.start(place.tenant, Turn::Fair);
         self.update(place.tenant, |tenant| {
             let turn = tenant.turn_in(place.lane);
             tenant.ready[place.lane].start(key, turn);
@@ -169,6 +178,7 @@ impl<K: Copy + Eq + Hash> TenantLane<K> {
         }
         self.update(place.tenant, |tenant| {
             tenant.debts.end_call(place.lane, expected_time, handler_time);
+            tenant.last_message_time = handler_time;
             tenant.running -= usize::from(has_ended);
         });
     }
@@ -179,13 +189,18 @@ impl<K: Copy + Eq + Hash> TenantLane<K> {
             self.last_sequence += 1;
             Tenant::new(self.last_sequence)
         });
-        self.rotation.remove(&tenant.sequence);
         self.by_running.remove(&(tenant.running, tenant.sequence));
         change(tenant);
         if tenant.next_lane().is_some() {
-            self.rotation.insert(tenant.sequence, id);
+            if !self.rotation.contains(id) {
+                let cost = if mutant!(TenantsShareCalls) { Duration::ZERO } else { tenant.last_message_time };
+                self.rotation.push(id, Start::After { cost, work: Duration::ZERO });
+            }
             self.by_running.insert((tenant.running, tenant.sequence), id);
-        } else if tenant.running == 0 {
+            return;
+        }
+        self.rotation.remove(id);
+        if tenant.running == 0 {
             self.tenants.remove(&id);
         }
     }

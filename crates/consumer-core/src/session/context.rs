@@ -67,6 +67,11 @@ pub(crate) struct SessionState {
 }
 
 impl SessionState {
+    /// Returns whether the session has read a message as a new one, rather than claimed it.
+    pub(crate) fn has_read(&self, entry: &Entry) -> bool {
+        self.first_read.is_some_and(|first| entry.position >= first)
+    }
+
     pub(super) fn new(id: SessionId, index: u32, lease: Lease, fence: Fence, now: Duration) -> Self {
         SessionState {
             id,
@@ -136,7 +141,11 @@ impl<'a> Context<'a> {
     /// Notes for the reports that a new message was read.
     pub(super) fn note_read(&mut self, entry: &Entry) {
         self.session.first_read.get_or_insert(entry.position);
-        self.make_recent(entry);
+        let buffer = &self.consumer.scheduler.shard(self.session.id.shard).buffer;
+        // A tenant's message can be read long before its turn, and would look healthy until then.
+        if !buffer.has_tenant(entry.key()) || buffer.harm(buffer.queue_id(entry.key()), self.now).is_some() {
+            self.make_recent(entry);
+        }
     }
 
     /// Notes for the reports that a message was handled.
@@ -157,7 +166,7 @@ impl<'a> Context<'a> {
     /// Notes for the reports and the log that the declines of a message have begun to harm its key.
     pub(super) fn note_lasting_decline(&mut self, entry: Arc<Entry>) {
         // A claimed message may have been declined for days, which Redis does not record.
-        if self.session.first_read.is_some_and(|first| entry.position >= first) {
+        if self.session.has_read(&entry) {
             self.make_recent(&entry);
         }
         self.report(Notice::KeepsDeclining(entry));

@@ -2,7 +2,7 @@
 //!
 //! Some keys of a large service are always failing, and at night their retries may be the only calls. So a
 //! key becomes *recent* with a new message or a new result, and never with a retry. Its queue knows whether
-//! it is harmed.
+//! it is harmed. The new message of a tenant counts from its first call, because the reader runs far ahead.
 //!
 //! Among many keys, only those with the lowest hashes are watched. Most messages then cost only that hash.
 

@@ -135,3 +135,14 @@ fn failure_is_known_before_the_next_report() {
     let oldest = fixture.core.oldest_failure(session).map(|failed| failed.id);
     assert_eq!(oldest, Some(fixture.entry(1).position));
 }
+
+#[test]
+fn keys_of_a_flood_are_recent_only_from_their_first_call() {
+    let mut world = World { has_tenant: true, ..World::default() };
+    let consumer = world.start(&String::from_iter(('\u{100}'..).take(300)));
+    world.wait(consumer, 80 * SECOND);
+    (0..12).for_each(|_| world.fail(consumer));
+    world.wait(consumer, 30 * SECOND);
+    let expected = HarmedKeys { failing: 12, out_of: 12, ..HarmedKeys::default() };
+    assert_eq!(world.settled_report(consumer).harmed, Some(expected));
+}

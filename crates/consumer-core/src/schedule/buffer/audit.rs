@@ -102,9 +102,9 @@ fn check_tenants(buffer: &Buffer) {
         }
         assert_eq!(tenant.demand, demand, "counter: demand");
         let deferred: usize =
-            tenant.deferred_keys.iter().map(|queue_id| tenants.deferred[queue_id].len()).sum();
+            tenant.deferred_keys.iter().map(|(_, queue_id)| tenants.deferred[queue_id].len()).sum();
         assert_eq!(tenant.deferred_messages, deferred, "counter: deferred_messages");
-        assert!(demand.messages > 0 && (deferred == 0 || demand.window_keys > 0), "state: {tenant:?}");
+        assert!(tenant.backlog() > 0 && (deferred == 0 || demand.window_keys > 0), "state: {tenant:?}");
     }
     assert_eq!(tenants.deferred_messages(), tenants.deferred_ids().count(), "list: deferred");
 }

@@ -10,7 +10,7 @@
 //!   therefore waits for the deferred keys too.
 
 use std::cmp::Reverse;
-use std::collections::VecDeque;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use foldhash::HashMap;
@@ -26,15 +26,18 @@ use crate::schedule::key_queue::{Demand, KeyQueue};
 use crate::schedule::ledger::Ledger;
 use crate::schedule::slot::{Parked, Pool};
 
-/// A tenant that has waiting keys in the shard.
+/// The handler time that is assumed for each message when whole tenants are compared. Any value gives one order.
+const ASSUMED_MESSAGE_TIME: Duration = Duration::from_millis(1);
+
+/// A tenant that has waiting messages in the shard.
 #[derive(Debug, Default)]
 pub(super) struct Tenant {
-    /// The start of its name, once a message of it has been in the tenants' lane.
+    /// The start of its name, once it has had several waiting messages.
     name: Option<FieldText>,
     /// The sum over its queues.
     pub(super) demand: Demand,
-    /// In order of arrival.
-    pub(super) deferred_keys: VecDeque<QueueId>,
+    /// In the order of their first messages.
+    pub(super) deferred_keys: BTreeSet<(EntryId, QueueId)>,
     pub(super) deferred_messages: usize,
 }
 
@@ -52,6 +55,11 @@ impl Tenant {
     /// Returns the number of its messages that wait for their turn.
     fn waiting(&self) -> usize {
         self.demand.messages + self.deferred_messages
+    }
+
+    /// Like [`Self::waiting`], including the messages behind its running calls.
+    pub(super) fn backlog(&self) -> usize {
+        self.waiting() + self.demand.behind_calls
     }
 }
 
@@ -88,7 +96,7 @@ impl Tenants {
 
     /// Returns the first message of each tenant's first deferred key.
     pub(super) fn first_deferred(&self) -> impl Iterator<Item = &Parked> {
-        self.by_id.values().filter_map(|tenant| self.deferred_of(*tenant.deferred_keys.front()?).first())
+        self.by_id.values().filter_map(|tenant| self.deferred_of(tenant.deferred_keys.first()?.1).first())
     }
 
     /// Returns the work that decides how soon a queue is fetched while its pool is short of memory.
@@ -96,7 +104,9 @@ impl Tenants {
     /// The tenants' pool compares whole tenants by their messages, because each key of a flood has little work.
     pub(super) fn waiting_work(&self, queue: &KeyQueue) -> Duration {
         match queue.tenant.and_then(|id| self.by_id.get(&id)) {
-            Some(tenant) if queue.pool() == Pool::Tenant => Duration::from_millis(tenant.waiting() as u64),
+            Some(tenant) if queue.pool() == Pool::Tenant => {
+                ASSUMED_MESSAGE_TIME.saturating_mul(u32::try_from(tenant.waiting()).unwrap_or(u32::MAX))
+            }
             _ => queue.waiting_work(),
         }
     }
@@ -115,10 +125,10 @@ impl Tenants {
         let tenant = self.by_id.entry(id).or_default();
         tenant.demand.replace_part(former, new);
         self.window_bytes = self.window_bytes - former.window_bytes + new.window_bytes;
-        if tenant.demand.messages == 0 && tenant.deferred_keys.is_empty() {
+        if tenant.backlog() == 0 {
             self.by_id.remove(&id);
         } else if tenant.name.is_none()
-            && queue.is_in_tenant_lane()
+            && tenant.backlog() > 1
             && let Some(separator) = &self.separator
             && let Some(key) = queue.slots.front().and_then(|slot| slot.entry.key())
         {
@@ -139,18 +149,22 @@ impl Tenants {
 }
 
 impl Buffer {
+    pub(crate) fn has_tenant(&self, key: Option<&[u8]>) -> bool {
+        self.tenants.id_of(key).is_some()
+    }
+
     /// Describes the tenants with the most waiting messages, if any has a backlog.
     pub(crate) fn tenant_report(&self) -> Option<TenantReport> {
         let separator = self.tenants.separator.clone()?;
         let mut largest: Vec<(&TenantId, &Tenant)> =
-            self.tenants.by_id.iter().filter(|(_, tenant)| tenant.waiting() >= MIN_REPORTED_LENGTH).collect();
-        largest.sort_unstable_by_key(|(id, tenant)| (Reverse(tenant.waiting()), **id));
+            self.tenants.by_id.iter().filter(|(_, tenant)| tenant.backlog() >= MIN_REPORTED_LENGTH).collect();
+        largest.sort_unstable_by_key(|(id, tenant)| (Reverse(tenant.backlog()), **id));
         let (_, first) = largest.first()?;
         let mut oldest = self.oldest_unlisted_by_tenant();
         let of_any_key = self.oldest_of_any_key();
         let describe = |(id, tenant): &(&TenantId, &Tenant)| TenantBacklog {
             hash: id.name_hash(),
-            waiting: tenant.waiting() as u64,
+            waiting: tenant.backlog() as u64,
             unlisted_id: oldest.remove(&Some(**id)).into_iter().chain(of_any_key).min(),
         };
         let backlogs = largest.iter().take(MAX_REPORTED_TENANTS).map(describe).collect();
@@ -191,11 +205,14 @@ impl Buffer {
         };
         let tenant = self.tenants.by_id.entry(id).or_default();
         tenant.deferred_messages += 1;
-        let messages = self.tenants.deferred.entry(queue_id).or_insert_with(|| {
-            tenant.deferred_keys.push_back(queue_id);
-            Vec::with_capacity(1)
-        });
+        let messages = self.tenants.deferred.entry(queue_id).or_insert_with(|| Vec::with_capacity(1));
         let index = messages.partition_point(|other| other.id < parked.id);
+        if index == 0 {
+            if let Some(former_first) = messages.first() {
+                tenant.deferred_keys.remove(&(former_first.id, queue_id));
+            }
+            tenant.deferred_keys.insert((parked.id, queue_id));
+        }
         messages.insert(index, parked);
     }
 
@@ -208,7 +225,7 @@ impl Buffer {
             return;
         }
         while let Some(tenant) = self.tenants.by_id.get(&id)
-            && let Some(&queue_id) = tenant.deferred_keys.front()
+            && let Some(&(_, queue_id)) = tenant.deferred_keys.first()
             && self.tenants.has_room(tenant, &self.ledger)
         {
             self.end_deferral(queue_id);
@@ -223,9 +240,9 @@ impl Buffer {
         }
         let id = messages.first().and_then(|parked| parked.tenant);
         if let Some(tenant) = id.and_then(|id| self.tenants.by_id.get_mut(&id))
-            && let Some(position) = tenant.deferred_keys.iter().position(|other| *other == queue_id)
+            && let Some(first) = messages.first()
         {
-            tenant.deferred_keys.remove(position);
+            tenant.deferred_keys.remove(&(first.id, queue_id));
             tenant.deferred_messages -= messages.len();
         }
         self.change_queue(queue_id, |queue, _, _| {

@@ -324,3 +324,26 @@ fn overdue_call_stops_what_its_delivery_would() {
         assert_eq!(shard.report(Duration::ZERO).0, 0, "{keys}");
     }
 }
+
+#[test]
+fn tenant_with_one_key_is_reported_while_it_waits_and_while_it_runs() {
+    for name in ["acme", ""] {
+        let mut shard = Shard::new("", Watermarks::default());
+        shard.buffer.tenants.separator = Some(":".to_owned());
+        for number in 0..20 {
+            let fields = vec![(envelope::KEY.into(), format!("{name}:1").into_bytes())];
+            let entry = entry_of(&format!("{number}-0"), fields);
+            shard.messages.push(Slot::new(entry, Attempts::default(), StoredCount::Exact));
+            shard.push(number);
+        }
+        let check = |shard: &Shard, waiting: u64| {
+            let report = shard.buffer.tenant_report().unwrap();
+            assert_eq!(report.largest.unwrap().0, name.as_bytes());
+            assert_eq!(report.backlogs[0].hash, key_hash(name.as_bytes()));
+            assert_eq!(report.backlogs[0].waiting, waiting);
+        };
+        check(&shard, 20);
+        shard.take(1, &[0]);
+        check(&shard, 19);
+    }
+}

@@ -187,3 +187,40 @@ fn flood_fills_the_batches_of_other_tenants() {
         assert!(world.longest_wait(Duration::ZERO, is_quiet) < seconds(1));
     }
 }
+
+#[test]
+fn failing_flood_stays_out_of_the_batches_of_other_tenants() {
+    let failing = flood(0, 12_000).map(|message| Message { fails_until: Duration::MAX, ..message });
+    // The second key of each pair waits in the tenants' lane.
+    let pairs = traffic(5, |index| message(QUIET + index, 0))
+        .flat_map(|first| [first, Message { key: first.key.map(|key| key + 1), ..first }]);
+    let world = run(Setup { concurrency: 2, limits: BATCHES, ..setup() }, failing.chain(pairs));
+    let wait = world.longest_wait(seconds(1), is_quiet);
+    assert!(wait < seconds(1), "{wait:?}");
+    for call in world.calls.iter().filter(|call| call.started_at > seconds(1)) {
+        let mut messages = call.numbers.iter().map(|number| &world.messages[*number]);
+        assert!(messages.clone().all(is_quiet) || messages.all(|message| message.published_at < seconds(1)));
+    }
+}
+
+#[test]
+fn busy_keys_with_large_messages_leave_other_tenants_their_windows() {
+    let large = flood(0, 60).map(|message| Message { size: 100_000, handling_time: millis(250), ..message });
+    let quick = flood(1, 6_000).map(|message| Message {
+        published_at: seconds(5),
+        handling_time: millis(4),
+        ..message
+    });
+    let world = run(Setup { shards: 1, ..setup() }, large.cycle().take(1_000).chain(quick));
+    let handlers = world.handlers_used(&(seconds(6)..seconds(7)), |message| message.tenant == Some(1));
+    assert!(handlers > 6.0, "{handlers}");
+}
+
+#[test]
+fn steady_tenant_keeps_up_beside_slow_calls_with_one_handler() {
+    let slow = flood(0, 500).map(|message| Message { handling_time: seconds(2), ..message });
+    let steady = traffic(3, |index| message(QUIET, index));
+    let world = run(Setup { shards: 1, concurrency: 1, ..setup() }, slow.chain(steady));
+    let wait = world.longest_wait(SETTLED.start, is_quiet);
+    assert!(wait < seconds(5), "{wait:?}");
+}
