@@ -4,7 +4,7 @@ import type { Socket } from "node:net";
 import { performance } from "node:perf_hooks";
 import { setImmediate } from "node:timers";
 
-/** For how long after a write lines are collected. A slower handler's line thus never waits for the next. */
+/** For how long after a write lines are collected. A handler that blocks the event loop delays them further. */
 const COLLECT_MS = 1;
 /** A test runner's fake timers replace the one in `process`. */
 const { nextTick } = process;
