@@ -19,7 +19,7 @@ const MESSAGE_INTERVAL: Duration = Duration::from_millis(10);
 /// The highest acceptable cost, as a multiple of the cost without the idle stream.
 const MAX_RATIO: f64 = 1.25;
 
-/// What Redis spends on one message, from its publishing to its acknowledgement.
+/// The cost of one message to Redis, from its publishing to its acknowledgement.
 struct Cost {
     time: Duration,
     bytes: u64,
