@@ -72,30 +72,30 @@ services:
 
   stream:
     <<: *create
-    command: [create, events, load-test, --shards, "12", --if-not-exists, --user, ops]
+    command: [create, load-events, load-test, --shards, "12", --if-not-exists, --user, ops]
 
   consumer:
     <<: *client
-    command: [consume, events, load-test, --discard, --user, app, --redis-url, "redis://redis:6379", --handler-delay, 20ms]
+    command: [consume, load-events, load-test, --discard, --user, app, --redis-url, "redis://redis:6379", --handler-delay, 20ms]
     deploy: { replicas: 3 }
     # Longer than --drain-timeout.
     stop_grace_period: 45s
 
   producer:
     <<: *client
-    command: [produce, events, --user, app, --redis-url, "redis://redis:6379", --count, "1000000000", --rate, 50/s]
+    command: [produce, load-events, --user, app, --redis-url, "redis://redis:6379", --count, "1000000000", --rate, 50/s]
 
   # With --profile sidecar, a Node application bills the orders and publishes invoices. Services stop
   # before their dependencies: first the sidecar, then app.
   billing:
     <<: *create
     profiles: [sidecar]
-    command: [create, orders, billing, --shards, "4", --if-not-exists, --user, ops]
+    command: [create, order-events, billing, --if-not-exists, --user, ops]
 
   invoices:
     <<: *create
     profiles: [sidecar]
-    command: [create, invoices, accounting, --shards, "4", --if-not-exists, --user, ops]
+    command: [create, invoice-events, accounting, --if-not-exists, --user, ops]
 
   app:
     image: ${NODE_IMAGE:-docker.io/library/node:22-slim}
@@ -114,7 +114,7 @@ services:
     command:
       - sidecar
       - --group=billing
-      - --forward=orders=http://app:3000/orders
+      - --forward=order-events=http://app:3000/orders
       - --listen=0.0.0.0:9000
       - --user=app
       - --redis-url=redis://redis:6379

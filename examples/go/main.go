@@ -95,7 +95,7 @@ func handle(response http.ResponseWriter, request *http.Request) {
 	}
 	reference := fmt.Sprintf("%d/%s", received.Shard, received.ID) // an ID is unique only within its shard
 	data := invoice{Order: reference, Amount: *received.Data.Amount}
-	if err := publish("invoices", message[invoice]{Key: received.Key, Data: data}); err != nil {
+	if err := publish("invoice-events", message[invoice]{Key: received.Key, Data: data}); err != nil {
 		http.Error(response, err.Error(), http.StatusInternalServerError)
 		return
 	}

@@ -61,7 +61,7 @@ public class App {
         try {
             var reference = order.group(3) + "/" + order.group(1); // an ID is unique only within its shard
             var data = "{\"order\":\"%s\",\"amount\":%s}".formatted(reference, amount.group(1));
-            publish("invoices", "[{\"key\":%s,\"data\":%s}]".formatted(order.group(2), data));
+            publish("invoice-events", "[{\"key\":%s,\"data\":%s}]".formatted(order.group(2), data));
         } catch (IOException | InterruptedException error) {
             respond(exchange, 500, error.toString());
             return;

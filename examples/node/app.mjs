@@ -23,7 +23,7 @@ async function handle(request) {
   // No retry can fix a 422.
   if (!key || !Number.isInteger(data?.amount)) return [422, "an order needs a key and an amount"];
   const order = `${shard}/${id}`; // an ID is unique only within its shard
-  await publish("invoices", [{ key, data: { order, amount: data.amount } }]);
+  await publish("invoice-events", [{ key, data: { order, amount: data.amount } }]);
   return [204]; // acknowledges the message
 }
 

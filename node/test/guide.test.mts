@@ -72,8 +72,8 @@ for (const [name, index] of [
 ] as const) {
   test(`the ${name} example consumes until SIGTERM`, async (context) => {
     await using deployment = await Deployment.start();
-    const orders = await deployment.createStream("orders", "billing");
-    await deployment.createStream("invoices");
+    const orders = await deployment.createStream("order-events", "billing");
+    await deployment.createStream("invoice-events");
     await orders.publish("customer-1", { amount: 1 });
     const child = spawn(process.execPath, [`build/guide/node-${index}.mjs`], {
       stdio: ["ignore", "ignore", "inherit"],
@@ -87,7 +87,7 @@ for (const [name, index] of [
 
 test("the tutorial's consumer handles a payment and rejects a refund", async (context) => {
   await using deployment = await Deployment.start();
-  const payments = await deployment.createStream("payments", "tutorial");
+  const payments = await deployment.createStream("payment-events", "tutorial");
   await payments.publish("alice", { amount: -3 });
   await payments.publish("bob", { amount: 9 });
 
@@ -122,11 +122,11 @@ test("the webhook guide disables a dead endpoint and resends its events", async 
   });
 
   await using deployment = await Deployment.start();
-  await deployment.createStream("webhooks", "dispatch", { shards: 1 });
+  await deployment.createStream("webhook-events", "dispatch", { shards: 1 });
   const redisPort = Number(new URL(deployment.urls.redis).port);
   for (const hours of [25, 13, 0]) {
     const id = `${Date.now() - hours * 3_600_000}-0`;
-    await callRedis(redisPort, "XADD", "webhooks:0", id, "rsc-key", "acme", "data", `${hours}`);
+    await callRedis(redisPort, "XADD", "webhook-events:0", id, "rsc-key", "acme", "data", `${hours}`);
   }
   const compiled = await readFile("build/guide/webhooks.mjs", "utf8");
   const source = compiled.replace("https://acme.example/hooks", url);
@@ -153,7 +153,7 @@ test("the failures guide gives up, postpones and retries", async (context) => {
   const statuses = [429, 503];
   const url = await serve(context, (_request, response) => response.writeHead(statuses.shift() ?? 204).end());
   await using deployment = await Deployment.start();
-  const orders = await deployment.createStream("orders", "billing");
+  const orders = await deployment.createStream("order-events", "billing");
   await orders.publish("alice", { number: 1, amount: -3 });
   await orders.publish("alice", { number: 2, amount: 12 });
 
@@ -168,7 +168,7 @@ test("the failures guide gives up, postpones and retries", async (context) => {
 
 test("the failures guide retries a key at once", async () => {
   await using deployment = await Deployment.start();
-  const orders = await deployment.createStream("orders", "billing");
+  const orders = await deployment.createStream("order-events", "billing");
   await orders.publish("alice", {});
   const guide = await import(pathToFileURL("build/guide/failures-1.mjs").href);
   const consumer = orders.consumer({ retryDelay: "1h", maxRetryDelay: "1h" });
@@ -176,7 +176,8 @@ test("the failures guide retries a key at once", async () => {
     if (deliveryCount === 1) throw new Error("unreachable");
   };
   void consumer.run(failOnce, { handleSignals: false });
-  await waitFor(async () => `${await readKeyStates(deployment.urls.coordinator)}` === "FAILING");
+  const { coordinator } = deployment.urls;
+  await waitFor(async () => `${await readKeyStates(coordinator, "order-events")}` === "FAILING");
 
   await guide.retryNow("alice");
   await waitFor(() => orders.isConsumed());
@@ -184,7 +185,7 @@ test("the failures guide retries a key at once", async () => {
 
 test("the long jobs guide keeps a job in the old process", async (context) => {
   await using deployment = await Deployment.start({ config: LONG_LEASE });
-  const reports = await deployment.createStream("reports", "render", { shards: 1 });
+  const reports = await deployment.createStream("report-jobs", "render", { shards: 1 });
   await reports.publish("long", { pages: 250 });
   const old = await start(context, "long-jobs-0");
   await waitFor(() => old.output.includes("long: rendered page 0"));
@@ -193,7 +194,7 @@ test("the long jobs guide keeps a job in the old process", async (context) => {
   const next = await start(context, "long-jobs-0");
   // The old process could still take the next message until it has noticed the signal.
   await waitFor(async () => {
-    const { members } = await readGroup(deployment.urls.coordinator, "reports", "render");
+    const { members } = await readGroup(deployment.urls.coordinator, "report-jobs", "render");
     return members.some(({ state }) => state === "LEAVING" || state === "EXPIRED");
   });
   await reports.publish("short", { pages: 2 });
@@ -205,7 +206,7 @@ test("the long jobs guide keeps a job in the old process", async (context) => {
 
 test("the shutdown guide finishes its running handler", async (context) => {
   await using deployment = await Deployment.start();
-  const orders = await deployment.createStream("orders", "billing");
+  const orders = await deployment.createStream("order-events", "billing");
   await orders.publish("alice", {});
   const consumer = await start(context, "shutdown-0");
   await waitFor(() => consumer.output.includes("started alice"));
@@ -224,12 +225,12 @@ test("the crashes guide repeats a charge with the same idempotency key", async (
     if (hasCrashed) response.writeHead(204).end();
   });
   await using deployment = await Deployment.start();
-  const payments = await deployment.createStream("payments", "billing");
+  const payments = await deployment.createStream("payment-events", "billing");
   await payments.publish("alice", { id: "payment-1", amount: 12 });
   const first = await start(context, "crashes-0", url);
   await waitFor(() => keys.length > 0);
   await waitFor(async () => {
-    const { members } = await readGroup(deployment.urls.coordinator, "payments");
+    const { members } = await readGroup(deployment.urls.coordinator, "payment-events");
     return members.some(({ hasWill }) => hasWill);
   });
 
@@ -243,7 +244,7 @@ test("the crashes guide repeats a charge with the same idempotency key", async (
 
 test("the batches guide handles its order", async (context) => {
   await using deployment = await Deployment.start();
-  const orders = await deployment.createStream("orders", "warehouse");
+  const orders = await deployment.createStream("order-events", "warehouse");
   await orders.publish("alice", { amount: 12 });
   const consumer = await start(context, "batches-0");
   await waitFor(() => consumer.output.includes("inserted [12]"));
@@ -252,7 +253,7 @@ test("the batches guide handles its order", async (context) => {
 
 test("the tenants guide handles its order", async (context) => {
   await using deployment = await Deployment.start();
-  const orders = await deployment.createStream("orders", "billing");
+  const orders = await deployment.createStream("order-events", "billing");
   await orders.publish("acme:order-7", { amount: 12 });
   const consumer = await start(context, "tenants-0");
   await waitFor(() => consumer.output.includes("handled acme:order-7"));

@@ -142,7 +142,7 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
         uses `http://127.0.0.1:8080` and `redis://127.0.0.1:6379`. Otherwise both are required.
 
         Args:
-            stream: The stream prefix, such as `orders`.
+            stream: The stream prefix, such as `order-events`.
             group: The consumer group.
             coordinator: The URL of each coordinator instance. Default: `RSC_COORDINATOR`, with
                 `RSC_COORDINATOR_CA_FILE`, and `RSC_TOKEN` or `RSC_USER` and `RSC_PASSWORD`.

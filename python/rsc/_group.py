@@ -91,7 +91,7 @@ class BaseGroup:
         uses `http://127.0.0.1:8080`.
 
         Args:
-            stream: The stream prefix, such as `webhooks`.
+            stream: The stream prefix, such as `webhook-events`.
             group: The consumer group, such as `dispatch`.
             coordinator: The URL of each coordinator instance. Default: `RSC_COORDINATOR`, with
                 `RSC_COORDINATOR_CA_FILE`, and `RSC_TOKEN` or `RSC_USER` and `RSC_PASSWORD`.

@@ -228,7 +228,7 @@ class Message:
 
     @property
     def stream_key(self) -> str:
-        """The shard's stream key, such as `orders:3`."""
+        """The shard's stream key, such as `order-events:3`."""
         return self._raw.stream_key()
 
     @property

@@ -42,7 +42,7 @@ def snippet(page: str, index: int) -> str:
 def start(servers: Servers, source: str, stream: Stream) -> Program:
     """Runs an example, changed to use `stream`."""
     coordinator, redis = stream.urls["coordinator"], stream.urls["redis"]
-    source = source.replace('"orders"', repr(stream.name))
+    source = source.replace('"order-events"', repr(stream.name))
     command = sys.executable, "-u", "-c", source
     return Program(*servers.spawn(*command, RSC_COORDINATOR=coordinator, RSC_REDIS_URL=redis))
 
@@ -125,7 +125,7 @@ def test_tutorial_leads_from_a_handler_to_a_redriven_message(servers: Servers) -
     first.wait_for("bob paid 5")
 
     second = start_consumer(source)
-    wait_until(lambda: "is stable: 2 members read 4 shards" in run(describe))
+    wait_until(lambda: "is stable: 2 members read 12 shards" in run(describe))
     stop(second)
 
     run(publish_refund)
@@ -155,7 +155,7 @@ def test_documented_consumer_handles_each_documented_producer(
     servers: Servers, new_stream: Callable[..., Stream], page: str, index: int, output: str
 ) -> None:
     stream, payments = new_stream(group="billing"), new_stream(group="billing")
-    source = snippet(page, index).replace('"payments"', repr(payments.name))
+    source = snippet(page, index).replace('"payment-events"', repr(payments.name))
     consumer = start(servers, source, stream)
 
     start(servers, snippet(GUIDE, 1), stream).finish()
@@ -199,10 +199,10 @@ def test_webhook_guide_disables_a_dead_endpoint_and_resends_its_events(
         return 200
 
     url = serve(servers, answer)
-    stream = new_stream(name="webhooks", group="dispatch")
+    stream = new_stream(name="webhook-events", group="dispatch")
     for hours in (25, 13, 0):
         entry_id = f"{int((time.time() - hours * 3600) * 1000)}-0"
-        stream.redis.xadd("webhooks:0", {"rsc-key": "acme", "data": hours}, entry_id)
+        stream.redis.xadd("webhook-events:0", {"rsc-key": "acme", "data": hours}, entry_id)
     source = "".join(snippet(WEBHOOKS, index) for index in range(4))
     source = source.replace("https://acme.example/hooks", url)
     monkeypatch.setenv("RSC_COORDINATOR", stream.urls["coordinator"])
@@ -261,7 +261,7 @@ def test_failures_guide_retries_a_key_at_once(
 def test_long_jobs_guide_keeps_a_job_in_the_old_process(
     servers: Servers, new_stream: Callable[..., Stream]
 ) -> None:
-    stream = new_stream(name="reports", group="render")
+    stream = new_stream(name="report-jobs", group="render")
     publish_one(stream, "long", {"pages": 250})
     old = start(servers, snippet(LONG_JOBS, 0), stream)
     old.wait_for("long: rendered page 0")
@@ -304,7 +304,7 @@ def test_crashes_guide_repeats_a_charge_with_the_same_idempotency_key(
     stream = new_stream(group="billing")
     publish_one(stream, "alice", {"id": "payment-1", "amount": 12})
     source = snippet(CRASHES, 0).replace("https://billing.example", serve(servers, answer))
-    source = source.replace('"payments"', repr(stream.name))
+    source = source.replace('"payment-events"', repr(stream.name))
     first = start(servers, source, stream)
     assert keys.get(timeout=45) == "payment-1"
     wait_until(lambda: any(row.get("hasWill") for row in stream.member_rows().values()))

@@ -54,9 +54,9 @@ DECLARE
     paid bigint := NEW.paid_cents - coalesce(OLD.paid_cents, 0);
 BEGIN
     IF paid = 0 THEN
-        INSERT INTO effects VALUES (DEFAULT, NEW.order_id, 'orders', NEW.total_cents);
+        INSERT INTO effects VALUES (DEFAULT, NEW.order_id, 'order-events', NEW.total_cents);
     ELSE
-        INSERT INTO effects VALUES (DEFAULT, NEW.order_id, 'payments', paid);
+        INSERT INTO effects VALUES (DEFAULT, NEW.order_id, 'payment-events', paid);
     END IF;
     RETURN NULL;
 END $$;
@@ -103,7 +103,7 @@ class Shop:
     def wait_for_progress(self) -> None:
         """Waits until a request that has not been sent yet has taken effect."""
         amount = max(self.last_amounts.values()) + 2
-        effects = f"SELECT FROM effects WHERE stream = 'payments' AND cents >= {amount}"
+        effects = f"SELECT FROM effects WHERE stream = 'payment-events' AND cents >= {amount}"
         wait_until(lambda: self.query(effects))
 
     @contextlib.contextmanager
@@ -174,7 +174,7 @@ def test_each_event_takes_effect_once_and_in_order(
 ) -> None:
     streams = [
         Stream(private_deployment, name=name, group="billing", shards=2, lease=LEASE)
-        for name in ("orders", "payments")
+        for name in ("order-events", "payment-events")
     ]
     for stream in streams:
         servers.callback(stream.redis.close)

@@ -55,7 +55,7 @@ def install(namespace, image, binary):
     namespace.run(generate)
     start_redis(namespace)
     # The traffic has an account of its own, so that it need not restart with the application.
-    namespace.run("rsc init $DIR --app traffic --stream orders --stream invoices")
+    namespace.run("rsc init $DIR --app traffic --stream order-events --stream invoice-events")
     namespace.run("rsc init $DIR --app crashes " + " ".join(f"--stream {case}" for case in CASES))
     namespace.run(create_secrets)
     namespace.run(helm)
@@ -79,7 +79,8 @@ def start_traffic(namespace):
     """)
     example = namespace.run("kubectl apply view-last-applied deploy/billing -o json")
     example = example.replace("--group=billing", "--group=accounting")
-    deployment = json.loads(example.replace("billing", "traffic").replace("orders", "invoices"))
+    example = example.replace("order-events", "invoice-events").replace("/orders", "/invoices")
+    deployment = json.loads(example.replace("billing", "traffic"))
     deployment["spec"]["replicas"] = 1
     namespace.run("kubectl apply -f -", json.dumps(deployment))
     namespace.run("kubectl rollout status deploy/traffic")
@@ -166,11 +167,11 @@ def upgrade_coordinators(namespace):
     """Replaces the coordinators with an upgrade that also adds a stream and a network policy."""
     before = ready_pods(namespace, COORDINATORS)
     helm = guide("Install")[-1].strip()
-    values = "streams[2].name=mail,streams[2].groups={sender},networkPolicy.enabled=true"
+    values = "streams[2].name=mail-jobs,streams[2].groups={sender},networkPolicy.enabled=true"
     namespace.run(f"{helm} --set '{values},podAnnotations.revision=second'")
     await_old_pods(namespace, COORDINATORS)
     require(not before & ready_pods(namespace, COORDINATORS), "the upgrade kept a coordinator")
-    namespace.run("kubectl exec deploy/rsc -- rsc describe mail sender")
+    namespace.run("kubectl exec deploy/rsc -- rsc describe mail-jobs sender")
 
 
 def restart_application(namespace):
@@ -179,7 +180,7 @@ def restart_application(namespace):
 
 def rotate_password(namespace):
     move, remove = guide("Rotate a password")
-    routing = "/coord/v1/streams/orders/groups/billing/producer-routing"
+    routing = "/coord/v1/streams/order-events/groups/billing/producer-routing"
     old_login = namespace.run(". $DIR/app.env; echo $RSC_USER:$RSC_PASSWORD").strip()
     require(request_status(namespace, routing, old_login) == 200, "the first password is rejected")
     follow(namespace, move)
@@ -196,7 +197,7 @@ def rotate_coordinator_ca(namespace):
     follow(namespace, *guide("Rotate a CA"))
     await_secrets(namespace)
     # The running coordinators must present the new certificate.
-    namespace.run("kubectl exec deploy/rsc -- rsc describe orders billing")
+    namespace.run("kubectl exec deploy/rsc -- rsc describe order-events billing")
     # Makes the running sidecars connect again, which needs the new CA.
     restart(namespace, "deploy/rsc", COORDINATORS)
 
@@ -287,7 +288,7 @@ def explain_without_redis(namespace):
     # Long enough for a readiness probe that needed Redis to remove the Service's endpoints.
     time.sleep(12)
     require(len(ready_pods(namespace, COORDINATORS)) == 2, "the Service lost an endpoint")
-    explain = namespace.attempt("kubectl exec deploy/rsc -- rsc describe orders billing")
+    explain = namespace.attempt("kubectl exec deploy/rsc -- rsc describe order-events billing")
     output = explain.stdout + explain.stderr
     print(f"\nrsc describe, with Redis stopped:\n{output}")
     require("Redis" in output and "--coordinator" not in output, "rsc describe must name Redis")

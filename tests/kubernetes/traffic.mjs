@@ -25,7 +25,7 @@ function recordWait(publishedAt) {
 
 async function publish(number) {
   const messages = KEYS.map((key) => ({ key, data: { amount: number } }));
-  const response = await fetch("http://127.0.0.1:9000/publish/orders", {
+  const response = await fetch("http://127.0.0.1:9000/publish/order-events", {
     method: "POST",
     headers: { "content-type": "application/json" },
     body: JSON.stringify(messages),

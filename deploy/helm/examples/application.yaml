@@ -1,4 +1,4 @@
-# An application that handles the stream orders, and publishes, through a sidecar.
+# An application that handles the stream order-events, and publishes, through a sidecar.
 #
 # The sidecar must drain while the application still runs. Kubernetes stops the main container first,
 # and then the init containers with restartPolicy: Always, so the sidecar is the main container. If
@@ -53,7 +53,7 @@ spec:
           args:
             - sidecar
             - --group=billing
-            - --forward=orders=http://127.0.0.1:3000/orders
+            - --forward=order-events=http://127.0.0.1:3000/orders
             - --listen=127.0.0.1:9000
             - --retry-for=1h
             # A running request finishes during a rollout, and only its own key waits for it.

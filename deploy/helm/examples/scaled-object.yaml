@@ -1,4 +1,4 @@
-# Has KEDA scale the consumers of the group billing on the stream orders by their lag. It needs the
+# Has KEDA scale the consumers of the group billing on the stream order-events by their lag. It needs the
 # chart's monitoring. Remove `replicas` from the Deployment.
 apiVersion: keda.sh/v1alpha1
 kind: ScaledObject
@@ -27,7 +27,7 @@ spec:
         # a single one. That keeps a consumer for their retries even if minReplicaCount is 0.
         # Every coordinator exports the same group, so take the maximum rather than the sum.
         query: >-
-          max(rsc_group_lag{stream="orders", group="billing"}
+          max(rsc_group_lag{stream="order-events", group="billing"}
           - rsc_group_blocked_messages + (rsc_group_blocked_messages > bool 0))
         # Unacknowledged messages per consumer. Keep it at most 1000: a longer backlog can be reported
         # as at least 1000 per shard.

@@ -1,4 +1,4 @@
 # The streams of the example application. ../rsc/values.yaml lists all values.
 streams:
-  - { name: orders, groups: [billing], shards: 4 }
-  - { name: invoices, groups: [accounting], shards: 4 }
+  - { name: order-events, groups: [billing] }
+  - { name: invoice-events, groups: [accounting] }

@@ -29,7 +29,7 @@ redis: {}
 
 # Missing streams and groups are created at each install and upgrade. Nothing is resized or deleted.
 streams: []
-#  - { name: orders, groups: [billing], shards: 4 }
+#  - { name: order-events, groups: [billing] }
 
 # A ServiceMonitor and a PrometheusRule for the Prometheus Operator, and a ConfigMap with the
 # dashboard for Grafana's sidecar.

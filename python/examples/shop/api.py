@@ -59,7 +59,7 @@ async def put_order(pool: Pool, order_id: Id, total_cents: Cents) -> None:
         )
         if written.rowcount == 1:
             event = OrderChanged(order_id=order_id, total_cents=total_cents)
-            await outbox.add(db, "orders", str(order_id), event)
+            await outbox.add(db, "order-events", str(order_id), event)
 
 
 @app.put("/orders/{order_id}/payments/{payment_id}", status_code=204)
@@ -80,7 +80,7 @@ async def put_payment(pool: Pool, order_id: Id, payment_id: Id, cents: Cents) ->
                 (order_id, payment_id, cents),
             )
             event = PaymentReceived(order_id=order_id, cents=cents)
-            await outbox.add(db, "payments", str(order_id), event)
+            await outbox.add(db, "payment-events", str(order_id), event)
         elif existing != (cents,):
             raise HTTPException(409, f"payment {payment_id} exists with another amount")
 

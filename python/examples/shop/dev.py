@@ -23,8 +23,8 @@ def main() -> None:
         with psycopg.connect(postgres.dsn) as db:
             db.execute((DIRECTORY / "schema.sql").read_bytes())
         deployment = stack.enter_context(Deployment())
-        deployment.create_stream("orders", "billing")
-        deployment.create_stream("payments", "billing")
+        deployment.create_stream("order-events", "billing")
+        deployment.create_stream("payment-events", "billing")
 
         settings = {
             "DATABASE_URL": postgres.dsn,

@@ -4,14 +4,14 @@ from pydantic import BaseModel
 
 
 class OrderChanged(BaseModel):
-    """An event in the stream `orders`. It replaces the order's earlier state."""
+    """An event in the stream `order-events`. It replaces the order's earlier state."""
 
     order_id: int
     total_cents: int
 
 
 class PaymentReceived(BaseModel):
-    """An event in the stream `payments`. It adds to the order's earlier payments."""
+    """An event in the stream `payment-events`. It adds to the order's earlier payments."""
 
     order_id: int
     cents: int

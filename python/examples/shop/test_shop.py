@@ -101,8 +101,8 @@ def test_payment_waits_for_the_lock_on_its_order(
 
 
 def test_worker_updates_the_invoice(client: TestClient, rsc_deployment: Deployment) -> None:
-    rsc_deployment.create_stream("orders", "billing")
-    rsc_deployment.create_stream("payments", "billing")
+    rsc_deployment.create_stream("order-events", "billing")
+    rsc_deployment.create_stream("payment-events", "billing")
     client.put("/orders/1", json={"total_cents": 500})
     client.put("/orders/1", json={"total_cents": 400})
     client.put("/orders/1/payments/1", json={"cents": 200})
@@ -146,12 +146,12 @@ async def test_unpublishable_event_holds_back_only_its_own_key(
     small = RootModel("x")
     async with pool.connection() as writer:
         for key, event in ("a", too_large), ("a", small), ("b", too_large), ("c", small):
-            await outbox.add(writer, "orders", key, event)
+            await outbox.add(writer, "order-events", key, event)
 
     stopping = asyncio.Event()
-    stream = rsc_deployment.create_stream("orders")
+    stream = rsc_deployment.create_stream("order-events")
     async with stream.async_producer(max_message_size=1000) as producer:
-        relay = asyncio.create_task(outbox.relay(pool, producer, "orders", stopping))
+        relay = asyncio.create_task(outbox.relay(pool, producer, "order-events", stopping))
         await asyncio.to_thread(wait_until, lambda: "c" not in outbox_keys(db))
         stopping.set()
         await relay

@@ -17,7 +17,7 @@ async def handle_order(pool: AsyncConnectionPool, message: rsc.Message) -> None:
     envelope = message.parse(outbox.Envelope[OrderChanged])
     order = envelope.event
     async with pool.connection() as db:
-        if await outbox.mark_applied(db, "orders", str(order.order_id), envelope.outbox_id):
+        if await outbox.mark_applied(db, "order-events", str(order.order_id), envelope.outbox_id):
             await db.execute(
                 """
                 INSERT INTO invoices (order_id, total_cents) VALUES (%s, %s)
@@ -31,7 +31,9 @@ async def handle_payment(pool: AsyncConnectionPool, message: rsc.Message) -> Non
     envelope = message.parse(outbox.Envelope[PaymentReceived])
     payment = envelope.event
     async with pool.connection() as db:
-        if await outbox.mark_applied(db, "payments", str(payment.order_id), envelope.outbox_id):
+        if await outbox.mark_applied(
+            db, "payment-events", str(payment.order_id), envelope.outbox_id
+        ):
             # There is no order between streams, so a payment can arrive before its order.
             await db.execute(
                 """
@@ -60,15 +62,15 @@ async def main() -> None:
         drain_timeout=60,
     )
     # An order's next event replaces a dead letter, so it is safe to give up on one.
-    orders = create_consumer("orders", retry_for=timedelta(hours=1))
+    orders = create_consumer("order-events", retry_for=timedelta(hours=1))
     # A payment is retried without a limit. Once a later one had been applied, a redrive of its
     # dead letter would be ignored.
-    payments = create_consumer("payments", retry_for=None)
+    payments = create_consumer("payment-events", retry_for=None)
 
     stopping = asyncio.Event()
     async with database.create_pool() as pool, asyncio.TaskGroup() as relays:
-        relays.create_task(relay(pool, "orders", stopping))
-        relays.create_task(relay(pool, "payments", stopping))
+        relays.create_task(relay(pool, "order-events", stopping))
+        relays.create_task(relay(pool, "payment-events", stopping))
         # This returns after SIGTERM or Ctrl-C, once the running handlers have finished.
         await rsc.async_run_all(
             {orders: partial(handle_order, pool), payments: partial(handle_payment, pool)}

@@ -19,7 +19,7 @@ use rsc_testkit::{RedisServer, free_port, rsc_path, wait_until};
 use self::guide::replace_line;
 use self::service::Service;
 
-pub(crate) const STREAM: &str = "orders";
+pub(crate) const STREAM: &str = "order-events";
 pub(crate) const GROUP: &str = "billing";
 /// Far below the guide's value, so that a few minutes of traffic exceed it.
 pub(crate) const MAXMEMORY: u64 = 64 << 20;

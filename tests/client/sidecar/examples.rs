@@ -40,7 +40,7 @@ async fn read_status(connection: &mut TcpStream) -> String {
 async fn check(application: &mut Command) {
     const KEY: &str = "caf\u{e9} \"7\"";
     let fixture = Fixture::new(1).await;
-    Stream::create(&fixture.daemon.api(), "invoices", 1, &["accounting"]).await;
+    Stream::create(&fixture.daemon.api(), "invoice-events", 1, &["accounting"]).await;
     let mut ids: Vec<String> = Vec::new();
     for data in [r#"{"amount":12}"#, r#"{"note": "rush", "amount": 5}"#, r#""no amount""#] {
         ids.push(fixture.redis.command(&["XADD", "orders:0", "*", "rsc-key", KEY, "data", data]).await);
@@ -63,11 +63,14 @@ async fn check(application: &mut Command) {
             fixture.redis.command(&["XRANGE", key, "-", "+"]).await;
         entries.iter().map(|(_, fields)| fields[field].clone()).collect()
     };
-    let invoices: Vec<Value> =
-        read("invoices:0", "data").await.iter().map(|data| serde_json::from_str(data).unwrap()).collect();
+    let invoices: Vec<Value> = read("invoice-events:0", "data")
+        .await
+        .iter()
+        .map(|data| serde_json::from_str(data).unwrap())
+        .collect();
     let invoice = |id: &str, amount: u32| json!({"order": format!("0/{id}"), "amount": amount});
     assert_eq!(invoices, [invoice(&ids[0], 12), invoice(&ids[1], 5)]);
-    assert_eq!(read("invoices:0", "rsc-key").await, [KEY; 2]);
+    assert_eq!(read("invoice-events:0", "rsc-key").await, [KEY; 2]);
     assert_eq!(read("orders:g:dlq", "rsc-error").await, ["HTTP 422: an order needs a key and an amount"]);
 
     // The interim response shows that the request is running when the signal arrives.

@@ -48,21 +48,21 @@ get() {
 
 count_messages() {
   admin EVAL "local length = 0
-    for shard = 0, 9 do length = length + redis.call('XLEN', 'orders:' .. shard) end
+    for shard = 0, 9 do length = length + redis.call('XLEN', 'order-events:' .. shard) end
     return length" 0
 }
 
 # Publishes $1 messages, and waits until they have been acknowledged and trimmed.
 publish_and_drain() {
-  as app rsc produce orders --count "$1"
+  as app rsc produce order-events --count "$1"
   eventually '^0$' count_messages
 }
 
 # A consumer keeps its shards for a while without any coordinator, but needs one to get a shard back.
 expect_new_grants() {
-  as operator rsc pause orders trial --reason test --yes
-  eventually PAUSED as operator rsc describe orders trial
-  as operator rsc resume orders trial --reason test --yes
+  as operator rsc pause order-events trial --reason test --yes
+  eventually PAUSED as operator rsc describe order-events trial
+  as operator rsc resume order-events trial --reason test --yes
   publish_and_drain 60
 }
 
@@ -88,7 +88,7 @@ second_coordinator=$!
 for port in "$first_port" "$second_port"; do
   eventually 'status 200' get "$port/readyz"
   expect 'status 401' get "$port/metrics"
-  expect 'status 401' get "$port/coord/v1/streams/orders/producer-routing"
+  expect 'status 401' get "$port/coord/v1/streams/order-events/producer-routing"
   expect 'status 200' get "$port/metrics" --user "prometheus:$(cat ~/rsc/prometheus.password)"
 done
 
@@ -96,27 +96,27 @@ expect '^ready' rsc config probe --config ~/rsc/rsc.toml
 expect 'not ready' rsc config probe --config ~/rsc/rsc.toml --listen 127.0.0.1:1
 
 step 5
-expect 'is the default' rsc retention orders
+expect 'is the default' rsc retention order-events
 
 step 6
-expect 'denied|403|FORBIDDEN' rsc create payments
+expect 'denied|403|FORBIDDEN' rsc create payment-events
 # The password is not sent to a URL that the environment file does not list.
-expect 'rsc login' rsc lag orders trial --coordinator "https://localhost:$first_port/"
+expect 'rsc login' rsc lag order-events trial --coordinator "https://localhost:$first_port/"
 # A flag overrides RSC_USER.
 expect 'token .*rejected' rsc groups --token wrong
 
-eventually bad as operator rsc dlq list orders trial
+eventually bad as operator rsc dlq list order-events trial
 as operator step 7
 expect 'error: 0, warning: 0, unknown: 0' rsc doctor --config ~/rsc/rsc.toml
 
-dead_letter=$(admin XRANGE orders:trial:dlq - + | head -n 1)
-as operator rsc dlq redrive orders trial --all --reason test --yes
-eventually '^[0-9]+-[0-9]+$' admin XRANGE orders:trial:dlq "($dead_letter" +
+dead_letter=$(admin XRANGE order-events:trial:dlq - + | head -n 1)
+as operator rsc dlq redrive order-events trial --all --reason test --yes
+eventually '^[0-9]+-[0-9]+$' admin XRANGE order-events:trial:dlq "($dead_letter" +
 
-as operator rsc retention orders --window 0s --reason test --yes
-as operator rsc scale orders 10 --reason test --yes
+as operator rsc retention order-events --window 0s --reason test --yes
+as operator rsc scale order-events 10 --reason test --yes
 publish_and_drain 60
-expect '^[1-9][0-9]*-[0-9]+$' admin XINFO STREAM orders:9
+expect '^[1-9][0-9]*-[0-9]+$' admin XINFO STREAM order-events:9
 
 # One command adds an application to the running deployment.
 expect 'updated and saved' rsc init ~/rsc --stream mail
@@ -137,16 +137,16 @@ expect_new_grants
 
 [ -z "$(admin ACL LOG)" ] || fail "Redis denied a command: $(admin ACL LOG)"
 
-expect NOPERM redis_as ~/rsc/mail.env XADD orders:0 MAXLEN 0 '*' a b
+expect NOPERM redis_as ~/rsc/mail.env XADD order-events:0 MAXLEN 0 '*' a b
 
 # A second deployment has the same stream in another database, and users of its own.
 step Staging
 eventually 'status 200' curl -sS --cacert ~/staging/coordinator-ca.crt -w ' status %{http_code}' \
   "https://localhost:$staging_port/readyz"
-as ../staging/operator rsc create orders staging --shards 1
-as ../staging/app rsc produce orders --count 3
-as ../staging/app rsc consume orders staging --discard --count 3
-expect '^3$' admin -n 1 XLEN orders:0
+as ../staging/operator rsc create order-events staging --shards 1
+as ../staging/app rsc produce order-events --count 3
+as ../staging/app rsc consume order-events staging --discard --count 3
+expect '^3$' admin -n 1 XLEN order-events:0
 expect '^0$' count_messages
 expect 'error: 0, warning: 0' rsc doctor --config ~/staging/rsc.toml
 expect 'keys in database 1' rsc doctor --config ~/rsc/rsc.toml
@@ -155,27 +155,27 @@ expect NOPERM redis_as ~/staging/app.env SELECT 2
 expect 'updated and saved' rsc init ~/staging --stream mail
 expect '^OK' redis_as ~/staging/mail.env SELECT 1
 expect 'updated and saved' rsc init ~/staging --app mail --remove
-as ../staging/operator rsc delete-stream orders --delete-data --force --reason test --yes
+as ../staging/operator rsc delete-stream order-events --delete-data --force --reason test --yes
 publish_and_drain 10
 # It does not run on the first one's database.
 expect 'another deployment' timeout 30 rsc serve --config ~/staging/rsc.toml --listen 127.0.0.1:0 \
   --redis-url "rediss://localhost:$redis_port"
 
-expect 'updated and saved' rsc init ~/rsc --stream orders --app orders-2
+expect 'updated and saved' rsc init ~/rsc --stream order-events --app orders-2
 cp ~/rsc/app.env ~/removed.env
-expect 'updated and saved' rsc init ~/rsc --app orders --remove
+expect 'updated and saved' rsc init ~/rsc --app order-events --remove
 expect WRONGPASS redis_as ~/removed.env PING
-eventually 'status 401' get "$second_port/coord/v1/streams/orders/producer-routing" \
-  --user "orders:$(sed -n 's/^RSC_PASSWORD=//p' ~/removed.env)"
+eventually 'status 401' get "$second_port/coord/v1/streams/order-events/producer-routing" \
+  --user "order-events:$(sed -n 's/^RSC_PASSWORD=//p' ~/removed.env)"
 
 # Redis reloads the users from its configuration, and the data from its append-only file.
-as operator rsc retention orders --default --reason test --yes
-as orders-2 rsc produce orders --count 60
+as operator rsc retention order-events --default --reason test --yes
+as orders-2 rsc produce order-events --count 60
 admin SHUTDOWN || true
 wait "$redis_server"
 step 3
 eventually '^60$' count_messages
-eventually '^[1-9][0-9]*$' admin HLEN 'redis-stream:coord:{orders:trial}:metadata'
+eventually '^[1-9][0-9]*$' admin HLEN 'redis-stream:coord:{order-events:trial}:metadata'
 expect '^0$' redis_as ~/rsc/mail.env XACK mail:0 send 1-1
 eventually 'status 200' get "$second_port/readyz"
 expect '^OK' redis_as ~/staging/app.env SELECT 1
