@@ -68,7 +68,8 @@ export interface ConsumerOptions extends ConnectionOptions {
   concurrency?: number;
   /**
    * Dead-letters a message once it has been failing for this long, such as `"1h"`. Default: no limit. It
-   * applies to each message in turn, so it does not limit a key's backlog.
+   * applies to each message in turn, so it does not limit a key's backlog. It gives up order, so leave it
+   * unset if you build state from a key's history.
    */
   retryFor?: Duration;
   /** Dead-letters a message after this many failures. Prefer `retryFor`. */

@@ -170,6 +170,7 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
             retry_for: Dead-letters a message once it has been failing for this long. Choose a time
                 that outlasts an outage of your database, such as an hour. Default: no limit.
                 It applies to each message in turn, so it does not limit a key's backlog.
+                It gives up order, so leave it unset if you build state from a key's history.
             max_deliveries: Dead-letters a message after this many failures. Prefer `retry_for`.
             ack_mode: `xackdel` deletes acknowledged messages, and `auto` does so if Redis can.
             drain_timeout: How long handlers may run once the consumer is stopping (20 s, or

@@ -61,10 +61,10 @@ async def main() -> None:
         handler_timeout=60,
         drain_timeout=60,
     )
-    # An order's next event replaces a dead letter, so it is safe to give up on one.
+    # retry_for gives up order. That is safe here, because each event has the order's whole state.
     orders = create_consumer("order-events", retry_for=timedelta(hours=1))
     # A payment is retried without a limit. Once a later one had been applied, a redrive of its
-    # dead letter would be ignored.
+    # dead letter would be ignored. A bad or fatal payment therefore needs an alert and a skip.
     payments = create_consumer("payment-events", retry_for=None)
 
     stopping = asyncio.Event()
