@@ -277,6 +277,26 @@ def test_long_jobs_guide_keeps_a_job_in_the_old_process(
     old.process.kill()
 
 
+def test_long_jobs_guide_keeps_a_retry_from_starting_beside_a_thread(stream: Stream) -> None:
+    guide: dict[str, Any] = {}
+    exec(snippet(LONG_JOBS, 1), guide)
+    may_return = threading.Event()
+    calls: list[str] = []
+
+    def work() -> None:
+        calls.append("start")
+        may_return.wait(45)
+        calls.append("end")
+
+    publish_one(stream, "alice", {})
+    consumer = stream.async_consumer(handler_timeout=0.5)
+    with running(consumer, lambda _message: guide["run_in_thread"](work)):
+        wait_until(lambda: len(calls) > 1 or stream.key_states() == {"alice": "OVERDUE"})
+        may_return.set()
+        wait_until(stream.is_consumed)
+    assert calls[:3] == ["start", "end", "start"]
+
+
 def test_shutdown_guide_finishes_its_running_handler(
     servers: Servers, new_stream: Callable[..., Stream]
 ) -> None:

@@ -15,13 +15,14 @@ use crate::support::wait_until_acked;
 
 const SECRET: &str = "a-secret-of-the-examples";
 const ORDER: &str = r#"{"id":"1-0","key":"posted","shard":0,"data":{"amount":1},"fields":{}}"#;
+const REQUEST: &str = "POST /orders HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json\r\n";
 const ORIGIN: &str = "origin: https://example.org\r\n";
 
 /// Posts `body` to an application, and returns the status.
 async fn post(port: u16, headers: &str, body: &str) -> u16 {
     let mut connection = RawConnection::open(&format!("127.0.0.1:{port}")).await;
     let length = body.len();
-    let head = format!("POST /orders HTTP/1.1\r\nhost: localhost\r\n{headers}content-length: {length}");
+    let head = format!("{REQUEST}{headers}content-length: {length}");
     connection.send(format!("{head}\r\n\r\n{body}").as_bytes()).await;
     connection.read_response(true).await.status
 }
@@ -75,8 +76,8 @@ async fn check(application: &mut Command) {
 
     // The interim response shows that the request is running when the signal arrives.
     let mut running = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
-    let headers = format!("host: localhost\r\nauthorization: Bearer {SECRET}\r\nexpect: 100-continue");
-    let head = format!("POST /orders HTTP/1.1\r\n{headers}\r\ncontent-length: {}\r\n\r\n", ORDER.len());
+    let headers = format!("authorization: Bearer {SECRET}\r\nexpect: 100-continue");
+    let head = format!("{REQUEST}{headers}\r\ncontent-length: {}\r\n\r\n", ORDER.len());
     running.write_all(head.as_bytes()).await.unwrap();
     assert_eq!(read_status(&mut running).await, "100");
     application.signal(Signal::TERM);
@@ -87,6 +88,15 @@ async fn check(application: &mut Command) {
     assert_eq!(application.wait().await.status.code(), Some(0));
 }
 
+/// Checks that the guide's code in `language` is part of the file at `path`, apart from its indentation.
+fn assert_guide_shows(language: &str, path: &str) {
+    let unindent = |code: &str| code.lines().map(str::trim_start).collect::<Vec<_>>().join("\n");
+    let guide = fs::read_to_string("docs/guides/other-languages.md").unwrap();
+    let excerpt = guide.split("```").find_map(|block| block.strip_prefix(language)).unwrap();
+    let source = fs::read_to_string(path).unwrap();
+    assert!(unindent(&source).contains(&unindent(excerpt)), "the guide shows another handler");
+}
+
 #[tokio::test]
 async fn node_example_consumes_and_publishes() {
     check(Command::new("node").arg("examples/node/app.mjs")).await;
@@ -94,10 +104,7 @@ async fn node_example_consumes_and_publishes() {
 
 #[tokio::test]
 async fn go_example_consumes_and_publishes() {
-    let guide = fs::read_to_string("docs/guides/other-languages.md").unwrap();
-    let excerpt = guide.split("```").find_map(|block| block.strip_prefix("go\n")).unwrap();
-    let source = fs::read_to_string("examples/go/main.go").unwrap();
-    assert!(source.contains(excerpt), "the guide shows another handler");
+    assert_guide_shows("go", "examples/go/main.go");
     // Killing `go run` would leave the program running.
     let directory = tempfile::tempdir().unwrap();
     let program = directory.path().join("app");
@@ -109,5 +116,6 @@ async fn go_example_consumes_and_publishes() {
 
 #[tokio::test]
 async fn java_example_consumes_and_publishes() {
-    check(Command::new("java").arg("examples/java/App.java")).await;
+    assert_guide_shows("java", "examples/java/OrderController.java");
+    check(&mut Command::new("examples/java/run")).await;
 }
