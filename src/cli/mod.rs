@@ -47,14 +47,13 @@ pub(crate) struct Cli {
 pub(crate) enum Command {
     /// Run the coordinator
     Serve(ConfigArguments),
-    /// Run a local demo with a stream and three consumers
-    Dev(DevArguments),
     /// Check or print the configuration, or hash a password for it
     Config {
         #[command(subcommand)]
         command: ConfigCommand,
     },
     // Variants without a doc comment take their help text from the argument struct.
+    Dev(DevArguments),
     Init(InitArguments),
     Sidecar(Box<SidecarArguments>),
     Consume(Box<ConsumeArguments>),

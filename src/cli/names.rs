@@ -21,7 +21,7 @@ pub(super) fn split_group_name(root: &Command, arguments: Vec<OsString>) -> Vec<
 fn split(root: &Command, arguments: &[OsString]) -> Option<Vec<OsString>> {
     let (command, depth) = invoked_command(root, arguments);
     let (path, words) = arguments.split_at_checked(depth + 1)?;
-    let Words { options, mut positionals } = Words::of(command, words)?;
+    let Words { options, mut positionals, program } = Words::of(command, words)?;
 
     let declared: Vec<&Arg> = command.get_positionals().collect();
     let group_index = declared.iter().position(|arg| has_value_name(arg, "GROUP"))?;
@@ -36,8 +36,16 @@ fn split(root: &Command, arguments: &[OsString]) -> Option<Vec<OsString>> {
     if !group.is_empty() {
         positionals.insert(group_index, group.into());
     }
+    if runs_program(command) {
+        return Some([path, &options, &positionals, &["--".into()], &program].concat());
+    }
     // After `--`, a group whose name starts with a hyphen is not taken for an option.
     Some([path, &options, &["--".into()], &positionals].concat())
+}
+
+/// Returns whether the words after `--` are a program and its arguments.
+fn runs_program(command: &Command) -> bool {
+    command.get_positionals().any(Arg::is_last_set)
 }
 
 /// Returns the innermost subcommand that `arguments` name, and the number of words that name it.
@@ -72,6 +80,8 @@ struct Words {
     /// The options and their values.
     options: Vec<OsString>,
     positionals: Vec<OsString>,
+    /// The program to run, and its arguments.
+    program: Vec<OsString>,
 }
 
 impl Words {
@@ -81,7 +91,9 @@ impl Words {
         let mut words = words.iter().cloned();
         while let Some(word) = words.next() {
             let text = word.to_string_lossy().into_owned();
-            if text == "--" {
+            if text == "--" && runs_program(command) {
+                sorted.program.extend(words.by_ref());
+            } else if text == "--" {
                 sorted.positionals.extend(words.by_ref());
             } else if text == "-" || !text.starts_with('-') {
                 sorted.positionals.push(word);
@@ -161,6 +173,9 @@ mod tests {
                 ("eu/chat/bot", ["eu/chat", "bot"]),
                 ("eu/chat team/bot", ["eu/chat", "team/bot"]),
             ] {
+                if runs_program(&command) && expected[1].starts_with('-') {
+                    continue;
+                }
                 let line = format!("{path} {before} {name} {after}");
                 let matches = parse(&line);
                 let found = [stream, group].map(|arg| values(&matches, arg.get_id().as_str()));
@@ -181,6 +196,8 @@ mod tests {
             ("rsc produce --log /tmp/a chat", "log", "/tmp/a"),
             ("rsc backup dir/file chat/bot", "file", "dir/file"),
             ("rsc evict chat/bot host/1", "member", "host/1"),
+            ("rsc dev chat/bot -- bin/worker", "group", "bot"),
+            ("rsc dev chat/bot -- bin/worker --listen a/b -- c", "command", "bin/worker --listen a/b -- c"),
             ("rsc delete-stream chat/bot", "stream", "chat/bot"),
         ] {
             assert_eq!(values(&parse(line), id), expected, "{line}");

@@ -1,163 +1,175 @@
-//! The demo's event loop.
+//! The demo: one customer's order fails, and the other customers continue.
+//!
+//! The producer and the consumers use the client library, as an application would.
 
+use std::io::{self, Write};
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::Context;
-use rsc_process::signals::Signals;
-use rsc_protocol::admin::GroupResponse;
-use tokio::sync::{mpsc, watch};
-use tokio::task::JoinSet;
-use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+use rsc_client::StartError;
+use rsc_client::consumer::{Consumer, Message};
+use rsc_client::producer::Producer;
+use serde_json::json;
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
-use super::board::{Board, EventKind, EventLine, Report};
-use super::pool::ConsumerPool;
-use super::private_redis::PrivateRedis;
-use super::schedule::{self, Member, Step};
-use super::screen::{GroupStatus, Screen};
-use super::traffic::{self, Endpoints, GROUP, INITIAL_SHARDS, STREAM, Totals};
+use super::endpoints::Endpoints;
+use super::stop::StopRequests;
 
-/// Time allowed for consumers to leave at shutdown.
-const SHUTDOWN_GRACE: Duration = Duration::from_secs(5);
-/// Interval between requests for the group's state.
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
-const POLL_TIMEOUT: Duration = Duration::from_secs(1);
-/// Callbacks report one shard each. Reports are collected for this long, so that they share a line.
-const REPORT_INTERVAL: Duration = Duration::from_millis(100);
+pub(super) const STREAM: &str = "order-events";
+pub(super) const GROUP: &str = "billing";
 
-/// A producer, three consumers and their display.
-pub(super) struct Demo {
-    screen: Screen,
-    board: Board,
-    pool: ConsumerPool,
-    reports: mpsc::UnboundedReceiver<Report>,
-    group: watch::Receiver<GroupStatus>,
-    totals: Arc<Totals>,
-    /// The group poller and the producer. Dropping the set cancels them.
-    _background: JoinSet<()>,
+const CONSUMERS: [&str; 2] = ["worker-1", "worker-2"];
+const CUSTOMERS: u64 = 50;
+const FAILING_CUSTOMER: &str = "customer-7";
+const ERROR: &str = "payment service: HTTP 503";
+
+const PUBLISH_INTERVAL: Duration = Duration::from_millis(20);
+const ROW_INTERVAL: Duration = Duration::from_secs(2);
+/// Long enough for the user to find the key and retry it first.
+const RETRY_DELAY: Duration = Duration::from_secs(120);
+/// How long the failing customer's orders succeed after a retry.
+const HEALTHY_TIME: Duration = Duration::from_secs(15);
+
+/// Runs until a stop is requested or standard output closes, as in `rsc dev | head`.
+pub(super) async fn run(endpoints: &Endpoints, stop: &mut StopRequests) -> Result<(), StartError> {
+    let shop = Arc::new(Mutex::new(Shop::new()));
+    let mut consumers = Vec::new();
+    for member_id in CONSUMERS {
+        consumers.push(start_consumer(endpoints, member_id, Arc::clone(&shop)).await?);
+    }
+    let producer = Producer::builder()
+        .coordinator(endpoints.coordinator_url())
+        .redis(endpoints.redis_url())
+        .stream(STREAM)
+        .start()
+        .await?;
+
+    tokio::select! {
+        () = publish_orders(&producer, &shop) => {}
+        _ = print_progress(&shop) => {}
+        _ = stop.next() => {}
+    }
+    tokio::select! {
+        _ = join_all(consumers.into_iter().map(async |consumer| consumer.stop().await)) => {}
+        _ = stop.next() => {}
+    }
+    Ok(())
 }
 
-impl Demo {
-    /// Starts to publish messages and to poll the group's state.
-    pub(super) async fn start(
-        screen: Screen,
-        http: reqwest::Client,
-        endpoints: Endpoints,
-    ) -> anyhow::Result<Self> {
-        let producer = traffic::start_producer(&endpoints).await.context("failed to start the producer")?;
-        let totals = Arc::<Totals>::default();
-        let (report_sender, reports) = mpsc::unbounded_channel();
-        let (group_sender, group) =
-            watch::channel(GroupStatus { state: "EMPTY".to_owned(), shard_count: INITIAL_SHARDS });
-        let group_url = format!("{}/coord/v1/streams/{STREAM}/groups/{GROUP}", endpoints.coordinator);
-
-        let mut background = JoinSet::new();
-        background.spawn(poll_group(http, group_url, group_sender));
-        background.spawn(traffic::publish_orders(producer, Arc::clone(&totals)));
-        Ok(Demo {
-            screen,
-            board: Board::default(),
-            pool: ConsumerPool::new(endpoints, Arc::clone(&totals), report_sender),
-            reports,
-            group,
-            totals,
-            _background: background,
+async fn start_consumer(
+    endpoints: &Endpoints,
+    member_id: &str,
+    shop: Arc<Mutex<Shop>>,
+) -> Result<Consumer, StartError> {
+    Consumer::builder()
+        .coordinator(endpoints.coordinator_url())
+        .redis(endpoints.redis_url())
+        .stream(STREAM)
+        .group(GROUP)
+        .member_id(member_id)
+        .retry_delay(RETRY_DELAY)
+        .max_retry_delay(RETRY_DELAY)
+        .start(move |message: Message| {
+            std::future::ready(shop.lock().charge(message.key_text().unwrap_or_default()))
         })
-    }
+        .await
+}
 
-    /// Runs until a signal arrives, `seconds` elapse or standard output closes, then shuts down.
-    pub(super) async fn run(mut self, seconds: Option<u64>, redis: &mut PrivateRedis, signals: &mut Signals) {
-        let mut each_second = interval(Duration::from_secs(1));
-        each_second.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut elapsed = 0;
-        let mut is_redis_running = true;
-        while !self.screen.is_closed() {
-            tokio::select! {
-                biased;
-                () = signals.next() => break,
-                status = redis.wait_for_exit(), if is_redis_running => {
-                    is_redis_running = false;
-                    self.print_redis_exit(&status);
-                }
-                _ = each_second.tick() => {
-                    if seconds.is_some_and(|seconds| elapsed >= seconds) {
-                        break;
-                    }
-                    self.tick(elapsed);
-                    elapsed += 1;
-                }
-                () = sleep(REPORT_INTERVAL) => self.print_reports(),
-            }
-        }
-        self.shut_down(signals).await;
-    }
-
-    /// Performs the step that is due at `second` and prints the status row.
-    fn tick(&mut self, second: u64) {
-        match schedule::step_at(second) {
-            Some(Step::Start(member)) => self.pool.start(member),
-            Some(Step::Leave(member)) => self.pool.leave(member),
-            Some(Step::Crash(member)) => self.pool.crash(member),
-            None => {}
-        }
-        self.print_reports();
-        self.screen.print_row(&self.board, &self.group.borrow(), &self.totals);
-    }
-
-    /// Applies and prints the reports that have arrived.
-    fn print_reports(&mut self) {
-        let reports = std::iter::from_fn(|| self.reports.try_recv().ok());
-        for line in self.board.apply_all(reports) {
-            self.screen.print_event(&line);
-        }
-    }
-
-    fn print_redis_exit(&mut self, status: &str) {
-        let text = format!("Redis exited ({status}); consumers will lose their leases");
-        self.screen.print_event(&EventLine::new(EventKind::Failure, text));
-    }
-
-    /// Lets the consumers leave gracefully. A second signal skips the wait.
-    async fn shut_down(&mut self, signals: &mut Signals) {
-        let text = "stopping consumers (press Ctrl-C to exit immediately)";
-        self.screen.print_event(&EventLine::new(EventKind::Left, text));
-        for member in Member::ALL {
-            self.pool.leave(member);
-        }
-        let all_left = async {
-            while !self.board.all_stopped() {
-                sleep(REPORT_INTERVAL).await;
-                self.print_reports();
-            }
-        };
-        tokio::select! {
-            () = signals.next() => {}
-            _ = timeout(SHUTDOWN_GRACE, all_left) => {}
+/// Publishes orders until it is cancelled. The customer is the key.
+async fn publish_orders(producer: &Producer, shop: &Mutex<Shop>) {
+    let mut ticker = interval(PUBLISH_INTERVAL);
+    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    for number in 0_u64.. {
+        ticker.tick().await;
+        let customer = format!("customer-{}", number % CUSTOMERS);
+        let order = json!({"order": number, "amount": rand::random_range(1..100)});
+        match producer.publish(&customer, &order).await {
+            Ok(_) => shop.lock().orders_of(&customer).published += 1,
+            Err(error) => tracing::warn!(number, %error, "failed to publish an order"),
         }
     }
 }
 
-/// Keeps `status` current until it is cancelled.
-async fn poll_group(http: reqwest::Client, url: String, status: watch::Sender<GroupStatus>) {
+/// Prints rows until that fails.
+async fn print_progress(shop: &Mutex<Shop>) -> io::Result<()> {
+    writeln!(
+        io::stdout(),
+        "\n{CUSTOMERS} customers place orders. When {FAILING_CUSTOMER} fails, only its own orders wait.\n\
+         Find the key in the console and press Retry, or run:\n  \
+         rsc pending {STREAM} {GROUP}\n  \
+         rsc retry {STREAM} {GROUP} --key {FAILING_CUSTOMER}\n"
+    )?;
     loop {
-        let group = fetch_group(&http, &url).await;
-        status.send_modify(|status| match group {
-            Ok(group) if group.healthy => {
-                status.state = state_name(&group);
-                status.shard_count = group.shard_count;
-            }
-            Ok(_) => status.state = "UNHEALTHY".to_owned(),
-            Err(_) => status.state = "UNAVAILABLE".to_owned(),
-        });
-        sleep(POLL_INTERVAL).await;
+        sleep(ROW_INTERVAL).await;
+        let row = shop.lock().describe();
+        writeln!(io::stdout(), "{row}")?;
     }
 }
 
-async fn fetch_group(http: &reqwest::Client, url: &str) -> reqwest::Result<GroupResponse> {
-    http.get(url).timeout(POLL_TIMEOUT).send().await?.error_for_status()?.json().await
+/// The application that the consumers share.
+struct Shop {
+    payments: Payments,
+    failing_customer: Orders,
+    other_customers: Orders,
 }
 
-/// Returns the group's state as the API names it.
-fn state_name(group: &GroupResponse) -> String {
-    serde_json::json!(group.state).as_str().unwrap_or_default().to_owned()
+/// The state of the payments of [`FAILING_CUSTOMER`].
+#[derive(Clone, Copy)]
+enum Payments {
+    SucceedUntil(Instant),
+    /// The last one failed. The next one succeeds, so that a retry has an effect to see.
+    Failed,
+}
+
+#[derive(Default)]
+struct Orders {
+    published: u64,
+    handled: u64,
+}
+
+impl Orders {
+    fn describe(&self) -> String {
+        format!("{:>4} of {:>4} handled", self.handled, self.published)
+    }
+}
+
+impl Shop {
+    fn new() -> Self {
+        Shop {
+            payments: Payments::SucceedUntil(Instant::now() + 2 * ROW_INTERVAL),
+            failing_customer: Orders::default(),
+            other_customers: Orders::default(),
+        }
+    }
+
+    fn orders_of(&mut self, customer: &str) -> &mut Orders {
+        if customer == FAILING_CUSTOMER { &mut self.failing_customer } else { &mut self.other_customers }
+    }
+
+    fn charge(&mut self, customer: &str) -> Result<(), &'static str> {
+        if customer == FAILING_CUSTOMER {
+            let now = Instant::now();
+            match self.payments {
+                Payments::SucceedUntil(end) if now < end => {}
+                Payments::SucceedUntil(_) => {
+                    self.payments = Payments::Failed;
+                    return Err(ERROR);
+                }
+                Payments::Failed => self.payments = Payments::SucceedUntil(now + HEALTHY_TIME),
+            }
+        }
+        self.orders_of(customer).handled += 1;
+        Ok(())
+    }
+
+    fn describe(&self) -> String {
+        let state = match self.payments {
+            Payments::SucceedUntil(_) => "OK",
+            Payments::Failed => "FAILING",
+        };
+        let others = self.other_customers.describe();
+        format!("others: {others}    {FAILING_CUSTOMER}: {}, {state}", self.failing_customer.describe())
+    }
 }

@@ -1,74 +1,88 @@
-//! `rsc dev`: a self-contained demo.
+//! `rsc dev`: a temporary Redis and coordinator, for the user's command or for a demo.
 //!
-//! Runs a coordinator and a private Redis. A producer and three consumers use them through the
-//! client library, as an application would. The consumers join, leave and crash on a schedule, and
-//! the demo prints who owns each shard once per second.
-//!
-//! Without a Redis server, only the coordinator and its console run, on the memory store.
+//! Each part stops before the one that it needs: the command, then the coordinator, then Redis.
 
-mod board;
-
+mod command;
 mod demo;
-mod pool;
+mod endpoints;
+mod ports;
 mod private_redis;
-mod schedule;
-mod screen;
-mod traffic;
+mod stop;
+mod terminal;
 
-use std::io::ErrorKind;
-use std::net::{SocketAddr, TcpListener};
+use std::ffi::OsString;
+use std::net::SocketAddr;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
 use clap::Args;
 use reqwest::StatusCode;
-use rsc_process::panic;
-use rsc_process::signals::Signals;
-
+use rsc_process::args::UsageError;
+use rsc_process::{log_writer, panic, stdio};
+use rsc_protocol::GroupKey;
 use rsc_protocol::admin::CreateStreamRequest;
 use tokio::time::{Instant, sleep};
 
-use crate::config::{self, Config, CoordinationConfig, Flag, Sources};
+use crate::config::{self, Config, Flag, Sources};
 use crate::server::RunningServer;
 use crate::telemetry::{logging, metrics};
 
-use demo::Demo;
+use endpoints::{Endpoints, path_segment};
+use ports::Ports;
 use private_redis::PrivateRedis;
-use screen::Screen;
-use traffic::{EXAMPLE_KEY, Endpoints, GROUP, INITIAL_SHARDS, STREAM};
+use stop::StopRequests;
 
-/// Time allowed for the coordinator to become ready and create the demo stream.
+/// Time allowed for the coordinator to become ready and create the group.
 const SETUP_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Aligns a line of the banner with the text of the line above.
-const INDENT: &str = "             ";
-
-/// Short timings that make rebalances and resizes quick to observe (protocol: "Timing").
-const TIMING: [(&str, &str); 5] = [
-    ("coordination.heartbeat-interval", "1s"),
-    ("coordination.member-lease-ttl", "6s"),
-    ("coordination.rebalance-timeout", "10s"),
-    ("coordination.mutex-ttl", "3s"),
-    ("producer.routing-cache-ttl", "3s"),
-];
-
-/// Arguments of `rsc dev`.
+/// Run your program, or a demo, with temporary servers.
+///
+/// Starts Redis and a coordinator, creates the group, and runs the command with RSC_COORDINATOR and
+/// RSC_REDIS_URL set. The command inherits no other connection settings of rsc. Without a command, the
+/// servers run until Ctrl-C. Without a stream, a demo runs. All data is lost at the end.
+///
+/// Needs redis-server or valkey-server on the PATH, and never uses a Redis that is already running. The
+/// ports are 6379 and 8080 if both are free. Otherwise it uses neither, and prints the variables to set.
+///
+/// Ctrl-C and SIGTERM are passed to the command and its child processes, and a second signal kills them.
+/// The servers stop after the command. The exit code is that of the command.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct DevArguments {
-    /// Loopback address to listen on; port 0 picks a free port
-    #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:8080", value_parser = loopback_address)]
-    listen: SocketAddr,
-    /// Exit after this many seconds, or after a duration such as 5m
+    /// The stream, or STREAM/GROUP
+    #[arg(value_name = "STREAM")]
+    stream: Option<String>,
+    /// The consumer group [default: one named after the stream]
+    #[arg(value_name = "GROUP")]
+    group: Option<String>,
+    /// The program to run, and its arguments
+    #[arg(value_name = "COMMAND", last = true, requires = "stream")]
+    command: Vec<OsString>,
+    /// Loopback address of the coordinator; port 0 picks a free port. Redis then gets a free port
+    #[arg(long, value_name = "ADDRESS", value_parser = loopback_address)]
+    listen: Option<SocketAddr>,
+    /// Stop after this many seconds, or after a duration such as 5m
     #[arg(long, value_name = "DURATION", value_parser = parse_seconds)]
-    seconds: Option<u64>,
+    seconds: Option<Duration>,
     /// Filter for logs on standard error (try info 2>rsc.log)
     #[arg(long, value_name = "FILTER", default_value = "error,rsc::audit=off")]
     log_filter: String,
 }
 
-fn parse_seconds(text: &str) -> Result<u64, humantime::DurationError> {
-    text.parse().or_else(|_| humantime::parse_duration(text).map(|duration| duration.as_secs()))
+impl DevArguments {
+    fn group_to_create(&self) -> Result<GroupKey, UsageError> {
+        let group = match &self.stream {
+            Some(stream) => GroupKey::new(stream, self.group.as_ref().unwrap_or(stream)),
+            None => GroupKey::new(demo::STREAM, demo::GROUP),
+        };
+        group
+            .and_then(|group| group.check_addressable().map(|()| group))
+            .map_err(|error| UsageError::new(error.to_string()))
+    }
+}
+
+fn parse_seconds(text: &str) -> Result<Duration, humantime::DurationError> {
+    text.parse().map(Duration::from_secs).or_else(|_| humantime::parse_duration(text))
 }
 
 fn loopback_address(text: &str) -> Result<SocketAddr, &'static str> {
@@ -77,178 +91,110 @@ fn loopback_address(text: &str) -> Result<SocketAddr, &'static str> {
     if address.ip().is_loopback() {
         return Ok(address);
     }
-    Err("the demo has no authentication, so it requires a loopback address")
+    Err("rsc dev has no authentication, so it requires a loopback address")
 }
 
-/// Runs the demo until it is interrupted or `--seconds` has elapsed.
+/// Runs until the command exits or, without a command, until a signal arrives or `--seconds` elapse.
 ///
 /// # Errors
-/// Fails if the address is in use or the coordinator does not start.
+/// Fails if a name is invalid, a server does not start, or Redis exits.
 pub(crate) fn run(arguments: DevArguments) -> anyhow::Result<ExitCode> {
-    check_address_free(arguments.listen)?;
+    let group = arguments.group_to_create()?;
+    let program = private_redis::find()?;
     actix_rt::System::new().block_on(async {
         // Install the handlers first, so that a signal during startup still cleans up.
-        let mut signals = Signals::listen()?;
-        let mut store = Store::start().await;
-        let result = run_coordinator(&arguments, &mut store, &mut signals).await;
-        // Stop Redis last, because the coordinator writes to it during shutdown.
-        if let Store::Redis(redis) = store {
-            redis.stop().await;
-        }
-        result.map(|()| ExitCode::SUCCESS)
+        let mut stop = StopRequests::listen(arguments.seconds)?;
+        let (mut redis, listen) = ports::start_redis(&program, arguments.listen, Ports::DEFAULT).await?;
+        let result = run_coordinator(&arguments, &group, listen, &mut redis, &mut stop).await;
+        redis.stop().await;
+        result
     })
 }
 
-/// Fails early if the address is in use. The later bind still reports any race.
-fn check_address_free(listen: SocketAddr) -> anyhow::Result<()> {
-    match TcpListener::bind(listen) {
-        Err(error) if error.kind() == ErrorKind::AddrInUse => bail!(
-            "{listen} is already in use: choose another address with --listen (127.0.0.1:0 picks a free port)"
-        ),
-        _ => Ok(()),
-    }
-}
-
-/// Where the demo's coordinator stores its groups.
-enum Store {
-    Redis(Box<PrivateRedis>),
-    /// No Redis is available, so there can be no messages.
-    Memory {
-        reason: String,
-    },
-}
-
-impl Store {
-    /// Starts a private Redis if possible.
-    async fn start() -> Self {
-        let Some(program) = private_redis::find() else {
-            return Store::Memory {
-                reason: "there is no redis-server or valkey-server on the PATH".to_owned(),
-            };
-        };
-        match PrivateRedis::start(&program).await {
-            Ok(redis) => Store::Redis(Box::new(redis)),
-            Err(error) => Store::Memory { reason: format!("{error:#}") },
-        }
-    }
-}
-
-/// Builds the configuration, ignoring files and the environment so that the demo cannot connect to
-/// a real deployment.
-fn configuration(arguments: &DevArguments, store: &Store) -> anyhow::Result<Config> {
+/// Builds the configuration. It ignores files and the environment, which may name a real deployment.
+fn configuration(listen: SocketAddr, redis: &PrivateRedis, log_filter: &str) -> anyhow::Result<Config> {
     let flag = |key, value| Flag { name: "rsc dev", key, value };
-    let mut flags: Vec<Flag> = TIMING.iter().map(|(key, value)| flag(key, (*value).into())).collect();
-    flags.push(flag("server.listen", arguments.listen.to_string().into()));
-    flags.push(flag("telemetry.log-filter", arguments.log_filter.as_str().into()));
-    flags.push(match store {
-        Store::Redis(redis) => flag("redis.urls", vec![redis.url()].into()),
-        Store::Memory { .. } => flag("store.type", "memory".into()),
-    });
+    let flags = vec![
+        flag("server.listen", listen.to_string().into()),
+        flag("redis.urls", vec![format!("redis://{}", redis.address())].into()),
+        flag("telemetry.log-filter", log_filter.into()),
+    ];
     let sources = Sources { flags, insecure: true, ..Sources::default() };
     Ok(config::load(&sources)?.config)
 }
 
-/// Starts the coordinator, runs the demo against it, and stops it again.
+/// Starts the coordinator, runs the clients against it, and stops it again.
 async fn run_coordinator(
     arguments: &DevArguments,
-    store: &mut Store,
-    signals: &mut Signals,
-) -> anyhow::Result<()> {
-    let config = configuration(arguments, store)?;
+    group: &GroupKey,
+    listen: SocketAddr,
+    redis: &mut PrivateRedis,
+    stop: &mut StopRequests,
+) -> anyhow::Result<ExitCode> {
+    let config = configuration(listen, redis, &arguments.log_filter)?;
     logging::init_logging(&config.telemetry)?;
     panic::install_hook();
     let running = RunningServer::start(&config, &Sources::default(), metrics::install()?).await?;
-    let url = format!("http://{}", running.address);
-    let result = run_demo(&url, &config.coordination, store, arguments.seconds, signals).await;
+    let endpoints = Endpoints { coordinator: running.address, redis: redis.address() };
+    let result = tokio::select! {
+        result = run_clients(arguments, group, &endpoints, stop) => result,
+        // Nothing may keep running, because another Redis could take the port.
+        status = redis.wait_for_exit() => bail!("the temporary Redis exited ({status})"),
+    };
     running.coordinator.begin_termination();
     tokio::select! {
         _ = running.stop(&config.server) => {}
-        () = signals.next() => {}
+        _ = stop.next() => {}
     }
     result
 }
 
-/// Creates the stream at the coordinator `url`, and runs until a signal arrives or `seconds` elapse.
-async fn run_demo(
-    url: &str,
-    timing: &CoordinationConfig,
-    store: &mut Store,
-    seconds: Option<u64>,
-    signals: &mut Signals,
-) -> anyhow::Result<()> {
-    rsc_client::install_crypto_provider();
-    let http = reqwest::Client::builder().no_proxy().build()?;
-    create_stream(&http, url).await?;
-
-    let mut screen = Screen::new();
-    screen.print(&format!(
-        "console      {url}/console\n\
-         coordinator  {url}, stream {STREAM} with {INITIAL_SHARDS} shards, group {GROUP}"
-    ));
-    match store {
-        Store::Redis(redis) => {
-            screen.print(&redis_banner(url, timing, redis));
-            let endpoints = Endpoints { coordinator: url.to_owned(), redis: redis.url() };
-            Demo::start(screen, http, endpoints).await?.run(seconds, redis, signals).await;
-        }
-        Store::Memory { reason } => {
-            screen.print(&memory_banner(reason));
-            tokio::select! {
-                () = signals.next() => {}
-                () = sleep(seconds.map_or(Duration::MAX, Duration::from_secs)) => {}
-            }
-        }
+/// Creates the group. Then runs the command or the demo, or waits.
+async fn run_clients(
+    arguments: &DevArguments,
+    group: &GroupKey,
+    endpoints: &Endpoints,
+    stop: &mut StopRequests,
+) -> anyhow::Result<ExitCode> {
+    create_group(endpoints, group).await?;
+    let banner = endpoints.banner(group);
+    if let Some((program, program_arguments)) = arguments.command.split_first() {
+        // Standard output belongs to the command.
+        log_writer::print_line(&banner);
+        return command::run(program, program_arguments, endpoints, stop).await;
     }
-    Ok(())
+
+    stdio::print(&format!("{banner}\nPress Ctrl-C to stop.\n"))?;
+    if arguments.stream.is_some() {
+        stop.next().await;
+    } else {
+        demo::run(endpoints, stop).await?;
+    }
+    Ok(ExitCode::SUCCESS)
 }
 
-/// Creates the demo stream through the API, as an operator would.
-async fn create_stream(http: &reqwest::Client, url: &str) -> anyhow::Result<()> {
+/// Creates the stream and its group through the API, as an operator would.
+async fn create_group(endpoints: &Endpoints, group: &GroupKey) -> anyhow::Result<()> {
+    rsc_client::install_crypto_provider();
+    let http = reqwest::Client::builder().no_proxy().timeout(SETUP_TIMEOUT).build()?;
+    let url =
+        format!("{}/coord/v1/streams/{}", endpoints.coordinator_url(), path_segment(group.stream_prefix()));
     let request = CreateStreamRequest {
-        initial_shard_count: Some(INITIAL_SHARDS.into()),
         requested_by: "rsc dev".to_owned(),
-        reason: Some("demo".to_owned()),
-        consumer_groups: Some(vec![GROUP.to_owned()]),
+        consumer_groups: Some(vec![group.consumer_group().to_owned()]),
         ..Default::default()
     };
     let deadline = Instant::now() + SETUP_TIMEOUT;
     loop {
-        let response = http.post(format!("{url}/coord/v1/streams/{STREAM}")).json(&request).send().await?;
+        let response = http.post(&url).json(&request).send().await?;
         let status = response.status();
         if status.is_success() {
             return Ok(());
         }
-        let message = response.text().await.context("failed to read the create-stream response")?;
+        let error: serde_json::Value = response.json().await.context("failed to create the group")?;
         if status != StatusCode::SERVICE_UNAVAILABLE || Instant::now() > deadline {
-            bail!("failed to create the demo stream: {message}");
+            bail!("failed to create the group: {}", error["message"].as_str().unwrap_or(status.as_str()));
         }
         sleep(Duration::from_millis(100)).await;
     }
-}
-
-fn redis_banner(url: &str, timing: &CoordinationConfig, redis: &PrivateRedis) -> String {
-    let heartbeat = humantime::format_duration(timing.heartbeat_interval);
-    let lease = humantime::format_duration(timing.member_lease_ttl);
-    format!(
-        "store        {program}, private and removed on exit: {redis_url}\n\
-         timing       heartbeat {heartbeat}, lease {lease} (shortened for the demo)\n\
-         try          export RSC_COORDINATOR={url}\n\
-         {INDENT}rsc tail {STREAM} --key {EXAMPLE_KEY} --follow\n\
-         {INDENT}rsc describe {STREAM} {GROUP}\n\
-         {INDENT}rsc scale {STREAM} 8\n\
-         shards       A = read by consumer-a, a = draining, x = crashed, . = unowned\n",
-        program = redis.program_name(),
-        redis_url = redis.url(),
-    )
-}
-
-fn memory_banner(reason: &str) -> String {
-    let install = if cfg!(target_os = "macos") { "brew install redis" } else { "apt install redis-server" };
-    format!(
-        "store        memory, because {reason}\n\
-         hint         the demo's producer and consumers need Redis or Valkey:\n\
-         {INDENT}install one (such as with {install}) and start again\n\
-         \n\
-         Only the coordinator and its console are running. Press Ctrl-C to stop."
-    )
 }

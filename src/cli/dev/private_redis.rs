@@ -1,15 +1,13 @@
 //! A temporary, loopback-only Redis or Valkey server that exits with this process.
 
 use std::ffi::OsStr;
-use std::net::TcpListener;
+use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, bail};
 use tempfile::TempDir;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 use tokio::process::{Child, ChildStdin, Command};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -19,6 +17,9 @@ const START_TIMEOUT: Duration = Duration::from_secs(10);
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 /// Another process may take the chosen port before the server binds it.
 const MAX_START_ATTEMPTS: usize = 3;
+const LOG_FILE: &str = "redis.log";
+/// The message that every supported server logs once it has bound its port.
+const READY_MESSAGE: &str = "Ready to accept connections";
 
 /// Runs `$0 $@` until standard input closes.
 ///
@@ -40,14 +41,18 @@ pub(crate) struct PrivateRedis {
     wrapper: Child,
     /// Stored separately because `Child::wait` closes the child's standard input.
     pipe: Option<ChildStdin>,
-    program: PathBuf,
     port: u16,
     directory: TempDir,
 }
 
 /// Searches `PATH` for one of the [`PROGRAMS`].
-pub(crate) fn find() -> Option<PathBuf> {
-    find_in(&std::env::var_os("PATH")?)
+pub(crate) fn find() -> anyhow::Result<PathBuf> {
+    let install = if cfg!(target_os = "macos") { "brew install redis" } else { "apt install redis-server" };
+    find_in(&std::env::var_os("PATH").unwrap_or_default()).with_context(|| {
+        format!(
+            "there is no redis-server or valkey-server on the PATH\nhint: install one, such as with {install}"
+        )
+    })
 }
 
 fn find_in(path: &OsStr) -> Option<PathBuf> {
@@ -66,24 +71,24 @@ fn is_executable(program: &Path) -> bool {
 }
 
 impl PrivateRedis {
-    /// Starts `program` and waits until it replies to `PING`.
-    ///
-    /// # Errors
-    /// Fails, with the server's last log line, if it exits or does not reply in time.
-    pub(crate) async fn start(program: &Path) -> anyhow::Result<Self> {
-        let deadline = Instant::now() + START_TIMEOUT;
+    /// Like [`Self::start`], on any port.
+    pub(crate) async fn start_on_free_port(program: &Path) -> anyhow::Result<Self> {
         let mut attempts = 1;
         loop {
-            match Self::try_start(program, deadline).await {
-                Err(_) if attempts < MAX_START_ATTEMPTS && Instant::now() < deadline => attempts += 1,
+            let port = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?.port();
+            match Self::start(program, port).await {
+                Err(_) if attempts < MAX_START_ATTEMPTS => attempts += 1,
                 result => return result,
             }
         }
     }
 
-    async fn try_start(program: &Path, deadline: Instant) -> anyhow::Result<Self> {
+    /// Starts `program` and waits until it listens on `port`.
+    ///
+    /// # Errors
+    /// Fails, with the server's last log line, if it exits or is not ready in time.
+    pub(crate) async fn start(program: &Path, port: u16) -> anyhow::Result<Self> {
         let directory = TempDir::with_prefix("rsc-dev-")?;
-        let port = TcpListener::bind(("127.0.0.1", 0))?.local_addr()?.port();
         let mut wrapper = Command::new("/bin/sh")
             .args(["-c", WRAPPER_SCRIPT])
             .arg(program)
@@ -91,8 +96,8 @@ impl PrivateRedis {
             .args(["--save", "", "--appendonly", "no", "--daemonize", "no"])
             // Default retention trims early only under a limit.
             .args(["--maxmemory", "256mb"])
-            .args(["--logfile", "redis.log", "--dir"])
-            .arg(directory.path())
+            .args(["--logfile", LOG_FILE])
+            .current_dir(directory.path())
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .stderr(Stdio::null())
@@ -100,23 +105,29 @@ impl PrivateRedis {
             .spawn()
             .context("failed to spawn /bin/sh")?;
         let pipe = wrapper.stdin.take();
-        let mut server = PrivateRedis { wrapper, pipe, program: program.to_owned(), port, directory };
-        if server.wait_until_ready(deadline).await {
+        let mut server = PrivateRedis { wrapper, pipe, port, directory };
+        if server.wait_until_ready().await {
             return Ok(server);
         }
-        let log = std::fs::read_to_string(server.directory.path().join("redis.log")).unwrap_or_default();
-        let last = log.lines().last().unwrap_or("no log output").to_owned();
+        let last = server.log().lines().last().unwrap_or("no log output").to_owned();
         server.stop().await;
         bail!("{} failed to start: {last}", program.display())
     }
 
-    /// Returns `false` if the server exits or the deadline passes first.
-    async fn wait_until_ready(&mut self, deadline: Instant) -> bool {
+    fn log(&self) -> String {
+        std::fs::read_to_string(self.directory.path().join(LOG_FILE)).unwrap_or_default()
+    }
+
+    /// Returns `false` if the server exits or the time runs out first.
+    ///
+    /// This reads the log, because a reply to `PING` could come from another server that took the port.
+    async fn wait_until_ready(&mut self) -> bool {
+        let deadline = Instant::now() + START_TIMEOUT;
         while Instant::now() < deadline {
             if matches!(self.wrapper.try_wait(), Ok(Some(_exit_status))) {
                 return false;
             }
-            if timeout(Duration::from_secs(1), ping(self.port)).await.is_ok_and(|pong| pong.is_ok()) {
+            if self.log().contains(READY_MESSAGE) {
                 return true;
             }
             sleep(Duration::from_millis(20)).await;
@@ -124,13 +135,8 @@ impl PrivateRedis {
         false
     }
 
-    pub(crate) fn url(&self) -> String {
-        format!("redis://127.0.0.1:{}", self.port)
-    }
-
-    /// Returns `redis-server` or `valkey-server`.
-    pub(crate) fn program_name(&self) -> impl std::fmt::Display {
-        self.program.file_name().unwrap_or_default().display()
+    pub(crate) fn address(&self) -> SocketAddr {
+        (Ipv4Addr::LOCALHOST, self.port).into()
     }
 
     /// Waits for the server to exit and describes its exit status.
@@ -158,17 +164,17 @@ fn describe(status: ExitStatus) -> String {
     }
 }
 
-async fn ping(port: u16) -> std::io::Result<()> {
-    let mut stream = TcpStream::connect(("127.0.0.1", port)).await?;
-    stream.write_all(b"PING\r\n").await?;
-    let mut reply = [0; 7];
-    stream.read_exact(&mut reply).await?;
-    if &reply == b"+PONG\r\n" { Ok(()) } else { Err(std::io::ErrorKind::InvalidData.into()) }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn does_not_mistake_another_server_for_its_own() {
+        let program = find().unwrap();
+        let other = PrivateRedis::start_on_free_port(&program).await.unwrap();
+        assert!(PrivateRedis::start(&program, other.port).await.is_err());
+        other.stop().await;
+    }
 
     #[test]
     fn finds_only_executables_in_absolute_directories() {

@@ -1,44 +1,49 @@
-//! Output and cleanup of `rsc dev`.
+//! The command, the demo and the cleanup of `rsc dev`.
 
-use std::io::{BufRead, BufReader, Read, Write};
+use std::io::{BufRead, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt;
-use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::mpsc::{Receiver, channel};
+use std::os::unix::process::CommandExt;
+use std::process::{Child, Command, ExitStatus, Output, Stdio};
+use std::sync::mpsc::{Receiver, TryRecvError, channel};
 use std::time::{Duration, Instant};
 
 use rsc_testkit::wait_until_blocking;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use tempfile::TempDir;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A running `rsc dev`, killed when it is dropped.
-struct Demo {
+struct Dev {
     child: Child,
-    /// Holds the demo's temporary files, which it cannot remove if it is killed.
+    /// Holds its temporary files, which it cannot remove if it is killed.
     _directory: TempDir,
     lines: Receiver<String>,
     seen: Vec<String>,
 }
 
-impl Drop for Demo {
+impl Drop for Dev {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
-impl Demo {
-    fn start(arguments: &[&str], path: Option<&str>) -> Self {
+impl Dev {
+    /// Starts it in a process group of its own, with both outputs in one pipe.
+    fn start(arguments: &[&str]) -> Self {
         let directory = tempfile::tempdir().unwrap();
-        let mut command = Command::new(env!("CARGO_BIN_EXE_rsc"));
-        command.args(["dev", "--listen", "127.0.0.1:0"]).args(arguments).env("TMPDIR", directory.path());
-        if let Some(path) = path {
-            command.env("PATH", path);
-        }
-        let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().unwrap();
-        let out = BufReader::new(child.stdout.take().unwrap());
+        let (reader, writer) = std::io::pipe().unwrap();
+        let child = dev_command(arguments)
+            .env("TMPDIR", directory.path())
+            .stdin(Stdio::piped())
+            .stdout(writer.try_clone().unwrap())
+            .stderr(writer)
+            .process_group(0)
+            .spawn()
+            .unwrap();
+        let out = BufReader::new(reader);
         let (sender, lines) = channel();
         std::thread::spawn(move || {
             for line in out.lines().map_while(Result::ok) {
@@ -47,7 +52,7 @@ impl Demo {
                 }
             }
         });
-        Demo { child, _directory: directory, lines, seen: Vec::new() }
+        Dev { child, _directory: directory, lines, seen: Vec::new() }
     }
 
     /// Returns the next line that contains `text`.
@@ -65,22 +70,29 @@ impl Demo {
         }
     }
 
-    /// Waits for the demo to exit and returns its status and full output.
+    /// Waits until it and all processes of its command have exited. Returns its status and output.
     fn finish(&mut self) -> (ExitStatus, String) {
-        self.seen.extend(self.lines.iter());
+        wait_until_blocking("all processes exit", || {
+            loop {
+                match self.lines.try_recv() {
+                    Ok(line) => self.seen.push(line),
+                    Err(TryRecvError::Empty) => return None,
+                    Err(TryRecvError::Disconnected) => return Some(()),
+                }
+            }
+        });
         (self.child.wait().unwrap(), self.seen.join("\n"))
     }
 
     /// Reads the private redis-server's port from the banner.
     fn redis_port(&mut self) -> u16 {
-        let line = self.until("store ");
+        let line = self.until("export RSC_REDIS_URL=");
         line.rsplit(':').next().unwrap().parse().unwrap_or_else(|_| panic!("no port in {line:?}"))
     }
 
     /// Reads the coordinator's URL from the banner.
     fn coordinator_url(&mut self) -> String {
-        let line = self.until("console ");
-        line.split_whitespace().last().unwrap().trim_end_matches("/console").to_owned()
+        self.until("export RSC_COORDINATOR=").split_once('=').unwrap().1.to_owned()
     }
 
     fn signal(&self, signal: Signal) {
@@ -88,7 +100,7 @@ impl Demo {
     }
 }
 
-/// Runs an admin command against the demo and returns its standard output.
+/// Runs an admin command and returns its standard output.
 fn rsc(url: &str, arguments: &[&str]) -> String {
     let output = Command::new(env!("CARGO_BIN_EXE_rsc"))
         .args(arguments)
@@ -105,109 +117,130 @@ fn wait_until_closed(port: u16) {
     });
 }
 
-fn assert_shows_handoff(output: &str) {
-    for name in ["consumer-a", "consumer-b", "consumer-c"] {
-        assert!(output.contains(&format!("{name} is joining")), "{name} in:\n{output}");
-    }
-    for name in ["consumer-a", "consumer-b"] {
-        assert!(output.contains(&format!("{name} left gracefully")), "{name} in:\n{output}");
-    }
-    for step in ["consumer-a is draining", "consumer-a released", "consumer-b took over from consumer-a"] {
-        assert!(output.contains(step), "{step:?} in:\n{output}");
-    }
-    assert!(output.contains("STABLE"), "{output}");
-    assert!(!output.contains('\u{1b}'), "colour codes in piped output:\n{output}");
-    let (_, table) = output.split_once(" time group").unwrap();
-    for line in table.lines() {
-        assert!(line.chars().count() <= 80, "wider than 80 columns: {line:?}");
-    }
+/// Returns an `rsc dev` that leaves the default ports alone. Its scripts can run `$RSC`.
+fn dev_command(arguments: &[&str]) -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_rsc"));
+    command.args(["dev", "--listen", "127.0.0.1:0"]).args(arguments).env("RSC", env!("CARGO_BIN_EXE_rsc"));
+    command
+}
+
+fn running(script: &str) -> [&str; 6] {
+    ["chat", "bot", "--", "sh", "-c", script]
+}
+
+fn assert_fails(output: &Output, code: i32, message: &str) {
+    assert_eq!(output.status.code(), Some(code), "{output:?}");
+    assert!(String::from_utf8_lossy(&output.stderr).contains(message), "{output:?}");
 }
 
 #[test]
-fn shows_handoff_and_crash_then_stops_private_redis() {
-    let mut demo = Demo::start(&[], None);
-    let port = demo.redis_port();
-    assert!(TcpStream::connect(("127.0.0.1", port)).is_ok());
-    demo.until("consumer-c crashed");
-    demo.until("  x");
-    demo.until("took over from consumer-c");
-    demo.signal(Signal::INT);
-    let (status, output) = demo.finish();
-    assert!(output.contains("store        redis-server, private"), "{output}");
-    assert_shows_handoff(&output);
-    let counts =
-        output.lines().filter_map(|line| line.rsplit(' ').next()?.split_once('/')).next_back().unwrap();
-    let (read, sent): (u64, u64) = (counts.0.parse().unwrap(), counts.1.parse().unwrap());
-    assert!(read > 0 && sent > 0, "{read} of {sent} messages were read:\n{output}");
-    assert_eq!(status.code(), Some(0));
+fn demo_has_one_failing_customer_whom_a_retry_helps() {
+    let mut dev = Dev::start(&[]);
+    let url = dev.coordinator_url();
+    let others = |row: String| row.split_whitespace().nth(1).unwrap().parse::<u64>().unwrap();
+    assert!(others(dev.until("FAILING")) < others(dev.until("FAILING")));
+    wait_until_blocking("the key is listed", || {
+        rsc(&url, &["pending", "order-events", "billing"]).contains("HTTP 503").then_some(())
+    });
+    rsc(&url, &["retry", "order-events", "billing", "--key", "customer-7", "--yes"]);
+    dev.until("OK");
+    dev.signal(Signal::INT);
+    assert_eq!(dev.finish().0.code(), Some(0));
+}
+
+#[test]
+fn waits_without_a_command() {
+    let mut dev = Dev::start(&["eu/chat", "bot"]);
+    let url = dev.coordinator_url();
+    let port = dev.redis_port();
+    rsc(&url, &["describe", "eu/chat", "bot"]);
+    dev.signal(Signal::HUP);
+    assert_eq!(dev.finish().0.code(), Some(0));
     assert!(TcpStream::connect(("127.0.0.1", port)).is_err(), "the redis-server was left behind");
 }
 
 #[test]
-fn serves_console_without_redis() {
-    let mut demo = Demo::start(&[], Some(""));
-    let url = demo.coordinator_url();
-    demo.until("store        memory, because there is no redis-server or valkey-server on the PATH");
-    demo.until("install one");
-    assert!(rsc(&url, &["groups"]).contains("workers"));
-    demo.signal(Signal::INT);
-    assert_eq!(demo.finish().0.code(), Some(0));
+fn command_gets_only_the_temporary_servers() {
+    let script = r#""$RSC" produce chat --count 1 >&2 && echo "[$RSC_TOKEN$RSC_CONFIG]""#;
+    let inherited = ["RSC_REDIS_URL", "RSC_REDIS__URLS", "RSC_REDIS_MODE", "RSC_TOKEN", "RSC_CONFIG"];
+    let output = dev_command(&running(script)).envs(inherited.map(|name| (name, "real"))).output().unwrap();
+    assert_eq!(output.stdout, b"[]\n", "{output:?}");
 }
 
 #[test]
-fn publishes_keyed_json_and_follows_a_resize() {
-    let mut demo = Demo::start(&[], None);
-    let url = demo.coordinator_url();
-    let line = wait_until_blocking("rsc tail finds the key", || {
-        rsc(&url, &["tail", "demo", "--key", "customer-7"]).lines().next().map(str::to_owned)
-    });
-    let json = line.split_whitespace().find_map(|field| field.strip_prefix("data=")).expect(&line);
-    assert_eq!(serde_json::from_str::<serde_json::Value>(json).unwrap()["customer"], "customer-7");
-
-    rsc(&url, &["scale", "demo", "13", "--reason", "test"]);
-    demo.until(" 11 12  shards each");
-}
-
-#[test]
-fn shuts_down_gracefully_on_signal() {
-    for signal in [Signal::TERM, Signal::HUP] {
-        let mut demo = Demo::start(&[], None);
-        let port = demo.redis_port();
-        demo.until("consumer-a started reading");
-        demo.signal(signal);
-        let (status, output) = demo.finish();
-        assert_eq!(status.code(), Some(0), "{signal:?}:\n{output}");
-        assert!(output.contains("consumer-a left"), "{signal:?}:\n{output}");
-        wait_until_closed(port);
+fn ends_with_the_command_and_stops_its_children() {
+    for (last_line, code) in [("exit 7", 7), ("kill -9 $$", 137)] {
+        let mut dev = Dev::start(&running(r#"sleep 600 & read -r line; eval "$line""#));
+        writeln!(dev.child.stdin.take().unwrap(), "{last_line}").unwrap();
+        assert_eq!(dev.finish().0.code(), Some(code));
     }
 }
 
 #[test]
-fn stops_redis_when_killed() {
-    let mut demo = Demo::start(&[], None);
-    let port = demo.redis_port();
-    demo.until("time group");
-    demo.signal(Signal::KILL);
-    demo.finish();
+fn worker_of_a_script_gets_one_signal_and_can_still_use_the_servers() {
+    for (signal, name) in [(Signal::INT, "INT"), (Signal::TERM, "TERM")] {
+        let drain = r#"sleep 0.5 && "$RSC" produce chat --count 1 && echo drained; exit"#;
+        let script = format!("(trap '{drain}' {name}; echo ready; while :; do sleep 1; done); exit");
+        let mut dev = Dev::start(&running(&script));
+        dev.until("ready");
+        kill_process_group(Pid::from_child(&dev.child), signal).unwrap();
+        dev.until("drained");
+        dev.finish();
+    }
+}
+
+#[test]
+fn second_signal_kills_the_command() {
+    let mut dev =
+        Dev::start(&running("trap 'sleep 0.2; echo ignored' TERM; echo ready; while :; do sleep 1; done"));
+    for line in ["ready", "ignored"] {
+        dev.until(line);
+        dev.signal(Signal::TERM);
+    }
+    assert_eq!(dev.finish().0.code(), Some(137));
+}
+
+#[test]
+fn stops_everything_when_killed() {
+    let mut dev = Dev::start(&running(r#"trap '' TERM; sleep 600 & "$RSC" groups; echo ready; wait"#));
+    let port = dev.redis_port();
+    dev.until("ready");
+    dev.signal(Signal::KILL);
+    dev.finish();
     wait_until_closed(port);
 }
 
 #[test]
-fn consumers_stop_after_redis_exits() {
-    let mut demo = Demo::start(&["--log-filter", "off"], None);
-    let port = demo.redis_port();
-    demo.until("consumer-a started reading");
-    let mut redis = TcpStream::connect(("127.0.0.1", port)).unwrap();
+fn stops_everything_when_redis_exits() {
+    let mut dev = Dev::start(&running("sleep 600"));
+    let mut redis = TcpStream::connect(("127.0.0.1", dev.redis_port())).unwrap();
     redis.write_all(b"SHUTDOWN NOSAVE\r\n").unwrap();
-    demo.until("Redis exited");
-    demo.until("consumer-a lost its lease");
+    let (status, output) = dev.finish();
+    assert!(status.code() == Some(1) && output.contains("Redis exited"), "{output}");
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs the script command of util-linux")]
+fn lends_the_terminal_to_the_command() {
+    let session =
+        r#""$RSC" dev --listen 127.0.0.1:0 chat -- sh -c 'read a; echo "inner $a"'; read b; echo "outer $b""#;
+    let mut terminal = Command::new("timeout")
+        .args(["60", "script", "--quiet", "--command", session, "/dev/null"])
+        .envs([("RSC", env!("CARGO_BIN_EXE_rsc")), ("SHELL", "/bin/sh")])
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let mut keyboard = terminal.stdin.take().unwrap();
+    keyboard.write_all(b"one\ntwo\n").unwrap();
+    let screen = String::from_utf8(terminal.wait_with_output().unwrap().stdout).unwrap();
+    assert!(screen.contains("inner one") && screen.contains("outer two"), "{screen}");
 }
 
 #[test]
 fn opens_with_console_url_and_no_logs() {
-    let arguments = ["dev", "--listen", "127.0.0.1:0", "--seconds", "2"];
-    let started = std::time::Instant::now();
-    let output = Command::new(env!("CARGO_BIN_EXE_rsc")).args(arguments).output().unwrap();
+    let started = Instant::now();
+    let output = dev_command(&["--seconds", "2"]).output().unwrap();
     assert!(started.elapsed().as_secs() >= 2, "{output:?}");
     assert_eq!(String::from_utf8_lossy(&output.stderr), "");
     assert!(output.stdout.starts_with(b"console      http://127.0.0.1:"), "{output:?}");
@@ -217,36 +250,30 @@ fn opens_with_console_url_and_no_logs() {
 fn reports_address_in_use() {
     let taken = TcpListener::bind(("127.0.0.1", 0)).unwrap();
     let address = taken.local_addr().unwrap().to_string();
-    let mut child = Command::new(env!("CARGO_BIN_EXE_rsc"))
-        .args(["dev", "--listen", &address])
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .spawn()
-        .unwrap();
-    let (mut out, mut stderr) = (String::new(), String::new());
-    child.stdout.take().unwrap().read_to_string(&mut out).unwrap();
-    child.stderr.take().unwrap().read_to_string(&mut stderr).unwrap();
-    assert_eq!(child.wait().unwrap().code(), Some(1));
-    assert_eq!((out.as_str(), stderr.lines().count()), ("", 1), "{stderr}");
-    assert!(stderr.contains(&format!("{address} is already in use")), "{stderr}");
-    assert!(stderr.contains("--listen"), "{stderr}");
+    let output =
+        Command::new(env!("CARGO_BIN_EXE_rsc")).args(["dev", "--listen", &address]).output().unwrap();
+    assert_fails(&output, 1, &format!("{address} is already in use"));
 }
 
 #[test]
-fn falls_back_to_memory_if_redis_fails_to_start() {
+fn reports_programs_that_cannot_run() {
+    assert_fails(&dev_command(&["chat", "--", "./missing"]).output().unwrap(), 127, "cannot run ./missing");
+
     let directory = tempfile::tempdir().unwrap();
+    let run = || dev_command(&[]).env("PATH", directory.path()).output().unwrap();
+    assert_fails(&run(), 1, "there is no redis-server or valkey-server");
     let program = directory.path().join("redis-server");
     std::fs::write(&program, "#!/bin/sh\nexit 3\n").unwrap();
     std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o755)).unwrap();
-    let mut demo = Demo::start(&["--seconds", "0"], directory.path().to_str());
-    let line = demo.until("store ");
-    assert!(line.contains("memory, because") && line.contains("failed to start"), "{line}");
-    assert_eq!(demo.finish().0.code(), Some(0));
+    assert_fails(&run(), 1, "redis-server failed to start");
 }
 
 #[test]
 fn rejects_invalid_arguments() {
-    let bad: [&[&str]; 4] = [
+    let bad: [&[&str]; 7] = [
+        &["{chat}"],
+        &["--", "true"],
+        &["chat", "bot", "python", "worker.py"],
         &["--listen", "0.0.0.0:0"],
         &["--listen", "localhost:0"],
         &["--seconds", "-1"],
