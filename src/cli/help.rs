@@ -27,6 +27,25 @@ const SECTIONS: [(&str, &[&str]); 6] = [
     ("Diagnose and recover", &["health", "doctor", "repair", "backup", "restore"]),
 ];
 
+/// The examples that end the help of the commonest commands.
+const EXAMPLES: [(&str, &str); 15] = [
+    ("dev", "rsc dev order-events billing -- python worker.py"),
+    ("create", "rsc create order-events billing"),
+    ("produce", r#"printf 'customer-7\t{"amount": 12}\n' | rsc produce order-events"#),
+    ("describe", "rsc describe order-events billing"),
+    ("pending", "rsc pending order-events billing --key customer-7"),
+    ("retry", "rsc retry order-events billing --key customer-7"),
+    ("skip", "rsc skip order-events billing --key customer-7"),
+    ("redrive", "rsc dlq redrive order-events billing --key customer-7"),
+    ("tail", "rsc tail order-events --key customer-7 --follow"),
+    ("seek", "rsc seek order-events billing --to 2h --dry-run"),
+    ("lag", "rsc lag order-events billing"),
+    ("scale", "rsc scale order-events 24 --dry-run"),
+    ("dlq", "rsc dlq list order-events billing"),
+    ("serve", "rsc serve --config rsc.toml"),
+    ("doctor", "rsc doctor --config rsc.toml"),
+];
+
 /// The options that only `--help` lists, because few uses need them.
 const ADVANCED_OPTIONS: &[&str] = &[
     // Connections and credentials, which usually come from the environment.
@@ -79,7 +98,20 @@ const ADVANCED_OPTIONS: &[&str] = &[
 
 /// Returns `root` with a short `-h` and a complete `--help` for every command.
 pub(super) fn for_terminal(root: Command) -> Command {
-    group_by_task(root.mut_subcommands(shorten))
+    group_by_task(root.mut_subcommands(shorten).mut_subcommands(add_examples))
+}
+
+fn add_examples(command: Command) -> Command {
+    let command = command.mut_subcommands(add_examples);
+    let Some((_, line)) = EXAMPLES.iter().find(|(name, _)| *name == command.get_name()) else {
+        return command;
+    };
+    let example = format!("Example:\n  {line}");
+    let long_ending = match command.get_after_long_help() {
+        Some(exit_codes) => format!("{exit_codes}\n\n{example}"),
+        None => example.clone(),
+    };
+    command.after_help(example).after_long_help(long_ending)
 }
 
 fn shorten(command: Command) -> Command {
@@ -153,6 +185,21 @@ pub(super) mod tests {
             }
         }
         assert!(too_long.is_empty(), "{}", too_long.join("\n"));
+    }
+
+    #[test]
+    fn examples_parse_and_end_the_help() {
+        for (name, example) in EXAMPLES {
+            let words: Vec<&str> = example.split(' ').skip_while(|word| *word != "rsc").collect();
+            let parse = |words: &[&str]| try_get_matches(words.iter().map(Into::into).collect());
+            parse(&words).unwrap_or_else(|error| panic!("{example}: {error}"));
+
+            let path = words.split_inclusive(|word| *word == name).next().unwrap();
+            for flag in ["-h", "--help"] {
+                let help = parse(&[path, &[flag]].concat()).unwrap_err().to_string();
+                assert!(help.trim_end().ends_with(example), "{help}");
+            }
+        }
     }
 
     #[test]

@@ -56,7 +56,7 @@ const CLIENT_NAME: &str = "rsc-sidecar";
 #[command(override_usage = "rsc sidecar [OPTIONS] <--forward <STREAM=URL>...|--listen <ADDRESS>>")]
 #[command(
     after_help = "Example:\n  rsc sidecar --group billing --listen 127.0.0.1:9000 --retry-for 1h \\\n    \
-    --forward orders=http://127.0.0.1:3000/orders"
+    --forward order-events=http://127.0.0.1:3000/orders"
 )]
 #[command(mut_arg("log", |option| option.hide_short_help(true)))]
 pub struct SidecarArguments {

@@ -78,10 +78,12 @@ async fn explains_stuck_drain() {
     expect(&cli, &["--member", "stubborn", "--shard", &shard], &[&still, &reason]).await;
     let not_yet = format!("\"waiting\" is waiting for shard {shard}");
     expect(&cli, &["--member", "waiting", "--shard", &shard], &[&not_yet]).await;
-    let overview =
-        expect(&cli, &[], &["release by stubborn, at most ", "; releasing ", "awaiting ", "actor"]).await;
+    let overview = expect(&cli, &[], &["release by stubborn, at most ", "; releasing ", "awaiting "]).await;
     assert!(overview.starts_with("info: REBALANCING"), "{overview}");
     let table = cli.run(&["describe", "orders", "g", "--all"]).await.expect_success().stdout;
+    for internal in ["\nactor ", "0 restarts", "\nmetadata "] {
+        assert!(table.contains(internal) && !overview.contains(internal), "{overview}\n{table}");
+    }
     let row = table.lines().find(|line| line.starts_with(&format!("{shard} "))).unwrap();
     for part in ["waiting", "stubborn", "DRAINING", "release"] {
         assert!(row.contains(part), "{part}: {row}");

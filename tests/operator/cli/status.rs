@@ -53,7 +53,7 @@ async fn prints_tables_and_api_responses() {
     }
 
     let text = cli.run(&["describe", "orders/billing"]).await.expect_success().stdout;
-    for part in ["STABLE", "2 live", "4 of them owned", "m1", "m2", "ACTIVE", "OWNED", "0 restarts"] {
+    for part in ["STABLE", "2 live", "4 of them owned", "m1", "m2", "ACTIVE", "OWNED"] {
         assert!(text.contains(part), "{part} is missing in\n{text}");
     }
     let mut document = cli.run(&["describe", "orders/billing", "--output", "json"]).await.json();

@@ -40,10 +40,6 @@ use super::window::{Load, Window};
 /// Exit codes: 0 all messages published; 1 some failed or were skipped, or the credentials expired;
 /// 2 invalid arguments.
 #[derive(Args, Clone, Debug)]
-#[command(
-    after_long_help = "Examples:\n  rsc produce orders --count 1000 --rate 100/s --log published.jsonl\n  \
-    printf 'customer-7\\t{\"amount\": 12}\\n' | rsc produce orders"
-)]
 pub struct ProduceArguments {
     /// The stream, or STREAM/GROUP
     stream: String,

@@ -29,12 +29,13 @@ pub(super) struct ActorStatus {
     redis_time_behind_ms: Option<i64>,
 }
 
-/// Prints one row for each fact about a group.
+/// Prints one row for each fact about a group. Those on the coordinator's internals need `shows_all`.
 pub(super) fn print(
     screen: &Screen,
     group: &GroupResponse,
     details: &GroupDetails,
     actor: &ActorStatus,
+    shows_all: bool,
 ) -> CommandResult {
     let GroupDetails { assignments, members, lag, .. } = details;
     let title = escaped(&details.name);
@@ -73,15 +74,17 @@ pub(super) fn print(
         );
     }
 
-    let metadata = format!(
-        "version {}, group epoch {}, assignment epoch {}, written {}",
-        group.metadata_version,
-        group.group_epoch,
-        group.assignment_epoch,
-        ago(group.updated_at, assignments.read_at)
-    );
-    add("metadata", metadata);
-    add("actor", describe_actor(actor));
+    if shows_all {
+        let metadata = format!(
+            "version {}, group epoch {}, assignment epoch {}, written {}",
+            group.metadata_version,
+            group.group_epoch,
+            group.assignment_epoch,
+            ago(group.updated_at, assignments.read_at)
+        );
+        add("metadata", metadata);
+        add("actor", describe_actor(actor));
+    }
     if let Some(end) = grace_period_end(details) {
         let when = due(end, members.read_at);
         add("grace period", format!("this coordinator resumes expiring and fencing members {when}"));

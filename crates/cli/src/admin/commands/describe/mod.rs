@@ -39,7 +39,7 @@ pub struct DescribeArguments {
     /// Explain this member
     #[arg(long, value_name = "ID")]
     member: Option<String>,
-    /// List every problem, member and shard, with all columns
+    /// List every problem, member and shard, with all columns; also show the metadata version and the actor
     #[arg(long, conflicts_with_all = ["shard", "member"])]
     all: bool,
     #[command(flatten)]
@@ -106,7 +106,7 @@ pub(crate) async fn describe(
     Screen::write("")?;
     shards::print(screen, &details.assignments, arguments.all)?;
     Screen::write("")?;
-    facts::print(screen, &summary.value, &details, &actor.value)
+    facts::print(screen, &summary.value, &details, &actor.value, arguments.all)
 }
 
 /// Parses a response from its text, which keeps fields that this version does not know.
