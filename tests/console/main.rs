@@ -44,6 +44,7 @@ impl Browser {
         );
         let mut process = Command::new("node")
             .arg("run.mjs")
+            .env("RSC_TEST_BINARY", env!("CARGO_BIN_EXE_rsc"))
             .current_dir(directory)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
@@ -416,12 +417,13 @@ async fn pictures_for_the_documentation() {
         .set("producer", "publish-margin", "1s")
         .start();
     let mut browser = Browser::start();
+    browser.run_without_requests("demo_screenshots", "").await;
     browser
         .run("screenshots", &daemon.url(), async |request| match request {
             "traffic" => generate_traffic(&redis, true).await,
             "lag" => generate_traffic(&redis, false).await,
             "lose invoices" => {
-                let key = Keys::default().metadata(&GroupKey::new("invoices", "archive").unwrap());
+                let key = Keys::default().metadata(&GroupKey::new("invoice-events", "archive").unwrap());
                 redis.command::<i64>(&["DEL", &key]).await;
             }
             command => {
@@ -438,7 +440,11 @@ async fn generate_traffic(redis: &RedisServer, continuous: bool) {
     let mut connection = redis.connection().await;
     let add = |shard: usize, number: usize| {
         let mut command = redis::cmd("XADD");
-        command.arg(format!("orders:{shard}")).arg("*").arg("order").arg(format!("A-{}", 48_200 + number));
+        command
+            .arg(format!("order-events:{shard}"))
+            .arg("*")
+            .arg("order")
+            .arg(format!("A-{}", 48_200 + number));
         command
             .arg("customer")
             .arg(format!("c-{}", number * 37 % 911))
@@ -469,7 +475,7 @@ async fn generate_traffic(redis: &RedisServer, continuous: bool) {
                     if round % 5 != 0 {
                         read.arg("NOACK");
                     }
-                    read.arg("STREAMS").arg(format!("orders:{shard}")).arg(">");
+                    read.arg("STREAMS").arg(format!("order-events:{shard}")).arg(">");
                     read.exec_async(&mut connection).await.unwrap();
                 }
             }

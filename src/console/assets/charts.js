@@ -1,7 +1,7 @@
 // Lag and throughput charts of the coordinator's lag history.
 
 import { h, svg, replace, setText } from "./dom.js";
-import { count, duration, isKnown, rounded, timeText } from "./format.js";
+import { duration, isKnown, rounded, timeText } from "./format.js";
 import { lagText } from "./model.js";
 
 const WIDTH = 320;
@@ -88,8 +88,7 @@ export class Charts {
   constructor() {
     this.lag = new Chart("Lag (not acknowledged)", ["lag"], "");
     this.rate = new Chart("Per second", ["publishRate", "ackRate"], "/s");
-    this.pending = new Chart("Pending (delivered part of the lag)", ["pending"], "");
-    this.element = h("div", { class: "charts" }, this.lag.element, this.rate.element, this.pending.element);
+    this.element = h("div", { class: "charts" }, this.lag.element, this.rate.element);
     this.points = [];
   }
 
@@ -111,7 +110,6 @@ export class Charts {
 
     const current = flow.stale ? {} : flow;
     this.lag.draw(this.points, period, lagText(current.total));
-    this.pending.draw(this.points, period, count(current.total?.pending));
     this.rate.draw(this.points, period, [
       h("span", { class: "legend-line series-0" }, `${rounded(current.publishRate)} published`),
       " ",

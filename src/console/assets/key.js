@@ -8,15 +8,8 @@ import { DeadLetters } from "./dead-letters.js";
 import { canWrite } from "./login.js";
 import { Messages } from "./messages.js";
 import { errorText, keyText } from "./payloads.js";
-import { describeSkip, keyStateBadge } from "./pending.js";
+import { RETRY, describeSkip, keyStateBadge } from "./pending.js";
 import { keyOf, keyParameters, keyUrl, queryOf, visit } from "./urls.js";
-
-function describeRetry({ dryRun, messages, ...result }) {
-  const text = messages.length
-    ? `${plural(messages.length, "message")} ${dryRun ? "would" : "will"} be retried now.`
-    : "No message of this key waits for another attempt.";
-  return [h("p", {}, text), warnings(result)];
-}
 
 /** `done` is what becomes of the messages, such as `discarded`. */
 function describeBacklog({ dryRun, backlog, ...result }, done) {
@@ -31,13 +24,7 @@ function describeBacklog({ dryRun, backlog, ...result }, done) {
 
 /** Each action posts the key and its own `fields` to its `endpoint`. */
 const ACTIONS = [
-  {
-    name: "Retry now",
-    text: "The key's first message runs now, or as soon as a running attempt fails. The key keeps its order.",
-    endpoint: "retry",
-    show: describeRetry,
-    isEmpty: (plan) => !plan.messages.length,
-  },
+  RETRY,
   {
     name: "Skip message",
     text: "The key's first message becomes a dead letter, and its later messages continue without it.",

@@ -1,4 +1,4 @@
-// A group's blocked and busiest keys, with their first message, and the dialogs that skip messages.
+// A group's blocked and busiest keys, with their first message, and the dialogs that retry and skip.
 
 import { h, badge, button, isolated, replace, table } from "./dom.js";
 import { adminPath, get, monitoringPath, post } from "./api.js";
@@ -31,6 +31,8 @@ const STATES = {
 };
 /** In these states nothing is wrong with the message, so skipping it is not offered. */
 const NOT_AT_FAULT = ["BUSY", "HELD"];
+/** In these states the message waits for its next attempt. */
+const AWAITS_RETRY = ["FAILING", "DELAYED"];
 
 /** Renders a key's state. An `explanation` replaces the usual one. */
 export function keyStateBadge(state, explanation = null) {
@@ -42,6 +44,22 @@ function stateBadge(row) {
   const retained = row.retainedBy ? [" retained by ", isolated(row.retainedBy)] : null;
   return h("span", {}, keyStateBadge(row.isSkipped ? "SKIPPED" : row.state), retained);
 }
+
+function describeRetry({ dryRun, messages, ...result }) {
+  const text = messages.length
+    ? `${plural(messages.length, "message")} ${dryRun ? "would" : "will"} be retried now.`
+    : "No message of this key waits for another attempt.";
+  return [h("p", {}, text), warnings(result)];
+}
+
+/** The action that retries a key, in this list and on the key's page. */
+export const RETRY = {
+  name: "Retry now",
+  text: "The key's first message runs now, or as soon as a running attempt fails. The key keeps its order.",
+  endpoint: "retry",
+  show: describeRetry,
+  isEmpty: (plan) => !plan.messages.length,
+};
 
 /** Describes a skip or its plan. With a `group`, the keys are links. */
 export function describeSkip(
@@ -145,10 +163,17 @@ export class PendingKeys {
       count(row.attempts),
       amount(row.queueLength),
       row.lastError === null ? null : errorText(row.lastError),
-      row.isSkipped || NOT_AT_FAULT.includes(row.state)
-        ? null
-        : button("Skip", () => this.skip(row), { class: "small danger-text", "data-key": `skip-${name}` }),
+      row.isSkipped || NOT_AT_FAULT.includes(row.state) ? null : this.actions(row, name),
     ];
+  }
+
+  actions(row, name) {
+    const retry = button("Retry", () => this.retry(row), { class: "small", "data-key": `retry-${name}` });
+    const skip = button("Skip", () => this.skip(row), {
+      class: "small danger-text",
+      "data-key": `skip-${name}`,
+    });
+    return h("span", { class: "key-actions" }, AWAITS_RETRY.includes(row.state) ? [retry, " "] : null, skip);
   }
 
   async showPayload({ shardIndex, id }) {
@@ -168,6 +193,22 @@ export class PendingKeys {
     this.detail.scrollIntoView({ block: "nearest" });
   }
 
+  retry({ key, shardIndex, id }) {
+    // The listed key may be cut or missing, so the request names the message.
+    const selection = { all: true, only: [{ shardIndex, id }] };
+    confirmPlan({
+      title: RETRY.name,
+      text: [RETRY.text, h("br", {}), "Key: ", listedKey(key, this.group)],
+      fields: [],
+      action: RETRY.name,
+      session: this.session,
+      send: (body) => post(adminPath(this.group, RETRY.endpoint), { ...body, ...selection }),
+      show: RETRY.show,
+      isEmpty: RETRY.isEmpty,
+      onDone: (result) => this.showOutcome(describeRetry(result)),
+    });
+  }
+
   skip(row) {
     const { shardIndex, id } = row;
     confirmPlan({
@@ -184,7 +225,7 @@ export class PendingKeys {
       session: this.session,
       send: (body) => post(adminPath(this.group, "skip"), { ...body, shardIndex, id }),
       show: describeSkip,
-      onDone: (result) => this.showOutcome(result),
+      onDone: (result) => this.showSkipped(result),
     });
   }
 
@@ -206,17 +247,18 @@ export class PendingKeys {
       },
       show: (plan) => describeSkip(plan, this.group),
       isEmpty: (plan) => !plan.messages.length,
-      onDone: (result) => this.showOutcome(result),
+      onDone: (result) => this.showSkipped(result),
     });
   }
 
-  showOutcome(result) {
+  showSkipped(result) {
     const link = h("a", { href: groupUrl(this.group, "dead-letters") }, "Show the dead letters");
-    replace(
-      this.outcome,
-      describeSkip(result),
-      result.messages.some((item) => item.hasDeadLetter) ? link : null,
-    );
+    const hasDeadLetters = result.messages.some((item) => item.hasDeadLetter);
+    this.showOutcome([describeSkip(result), hasDeadLetters ? link : null]);
+  }
+
+  showOutcome(content) {
+    replace(this.outcome, content);
     replace(this.detail);
     this.dueAt = 0;
     this.refresh();

@@ -21,7 +21,7 @@ export default async function ({ page, url, ask, until }) {
   const dialog = page.locator("dialog");
   const shows = (selector, pattern) => until(`${selector} shows ${pattern}`, async () => pattern.test(await page.locator(selector).innerText()));
   const confirm = async (opener, plan, action = opener) => {
-    await page.getByRole("button", { name: opener, exact: true }).click();
+    await page.getByRole("button", { name: opener, exact: true }).last().click();
     await dialog.getByLabel("Requested by").fill("tester");
     await dialog.getByLabel("Reason").fill("test");
     await dialog.getByRole("button", { name: "Show plan" }).click();
@@ -34,6 +34,8 @@ export default async function ({ page, url, ask, until }) {
   await shows(".pending-keys", /k{256}/);
   const links = page.locator(".pending-keys a.key");
   assert.deepEqual(await links.allInnerTexts(), ["base64 +/8="], "a shortened key has no link");
+  await confirm("Retry", /^1 message would be retried/, "Retry now");
+  await shows(".pending-keys .outcome", /^1 message will be retried/);
   await links.click();
   await shows(".key-status", /State\s+ok/i);
   await ask(`list ${JSON.stringify({ ...row, waiting: 1, error: "<i>refused</i>" })}`);

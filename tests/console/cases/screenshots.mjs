@@ -6,23 +6,13 @@ import { call, createStream, startHeartbeats, Member, settle } from "../lib/memb
 
 const IMAGES = path.resolve(import.meta.dirname, "../../../docs/images");
 
-/** Stands in for 15 minutes of traffic: a made-up history that leads to the real one. */
-async function lengthenHistory(route) {
-  const { windowMs, points } = await (await route.fetch()).json();
-  const last = points.at(-1);
-  const madeUp = Array.from({ length: 90 }, (_, step) => {
-    const wave = 1 + 0.12 * Math.sin(step / 5) + 0.04 * Math.sin(step * 1.7);
-    const backlog = 0.12 * wave + 0.88 * Math.max(0, (step - 58) / 32);
-    const publishRate = last.publishRate * wave;
-    const ackRate = step < 58 ? publishRate * (1 + 0.03 * Math.sin(step * 2.3)) : last.ackRate * wave;
-    return { ageMs: windowMs - step * 10_000, lag: last.lag * backlog, pending: last.pending * backlog, publishRate, ackRate };
-  });
-  await route.fulfill({ json: { windowMs, points: [...madeUp, last] } });
+export function imagePath(name) {
+  return path.join(process.env.RSC_CONSOLE_IMAGES ?? IMAGES, `console-${name}.png`);
 }
 
-/** Gives `payments` failing keys, dead letters, and a key with messages in every state. */
+/** Gives `payment-events` failing keys, dead letters, and a key with messages in every state. */
 async function addFailures(url, ask) {
-  const where = { stream: "payments", group: "ledger" };
+  const where = { stream: "payment-events", group: "ledger" };
   await createStream(url, where.stream, 1, [where.group]);
   const member = new Member(url, "ledger-1", where);
   await settle(url, [member], where);
@@ -32,16 +22,16 @@ async function addFailures(url, ask) {
   const fields = (key, number) => ["rsc-key", key, "invoice", JSON.stringify({ no: 536_365 + number, country: "EIRE", total: 17.5 * (number + 1) })];
   const timeout = "the tax service did not answer within 30 s";
   const keys = ["14911", "14911", "14911", "14911", "14911", "12583", "14911"];
-  for (const [number, key] of keys.entries()) await redis("XADD", "payments:0", idOf(number), ...fields(key, number));
-  await redis("XREADGROUP", "GROUP", "ledger", member.id, "COUNT", 6, "STREAMS", "payments:0", ">");
-  await redis("XACK", "payments:0", "ledger", idOf(0), idOf(1), idOf(2));
+  for (const [number, key] of keys.entries()) await redis("XADD", "payment-events:0", idOf(number), ...fields(key, number));
+  await redis("XREADGROUP", "GROUP", "ledger", member.id, "COUNT", 6, "STREAMS", "payment-events:0", ">");
+  await redis("XACK", "payment-events:0", "ledger", idOf(0), idOf(1), idOf(2));
   const failing = [3, 5].map((number) => ({ id: idOf(number), state: "FAILING", attempts: 3, lastError: timeout, queueLength: number === 3 ? 2 : 1 }));
-  await redis("HSET", "payments:{payments:0}:ledger:mailbox", "report", JSON.stringify({ memberId: member.id, instanceId: member.instance, blockedKeys: 2, keys: failing }));
+  await redis("HSET", "payment-events:{payment-events:0}:ledger:mailbox", "report", JSON.stringify({ memberId: member.id, instanceId: member.instance, blockedKeys: 2, keys: failing }));
   for (let number = 1; number <= 37; number += 1) {
     const error = number % 9 === 0 ? "unknown currency XBT" : number % 4 === 0 ? timeout : `invoice ${536_365 + number} has a negative quantity`;
     const source = number === 1 ? idOf(1) : `${number}-0`;
-    const header = ["rsc-stream", "payments:0", "rsc-id", source, "rsc-deliveries", 5, "rsc-group", "ledger", "rsc-error", error];
-    await redis("XADD", "payments:ledger:dlq", idOf(number), ...header, ...fields(number === 1 ? 14_911 : 12_400 + number * 131, number));
+    const header = ["rsc-stream", "payment-events:0", "rsc-id", source, "rsc-deliveries", 5, "rsc-group", "ledger", "rsc-error", error];
+    await redis("XADD", "payment-events:ledger:dlq", idOf(number), ...header, ...fields(number === 1 ? 14_911 : 12_400 + number * 131, number));
   }
   return member;
 }
@@ -49,53 +39,43 @@ async function addFailures(url, ask) {
 export default async function ({ page, url, ask, browser, until }) {
   const shot = async (name, item = page, options = {}) => {
     await page.waitForTimeout(1_600);
-    await item.screenshot({ path: path.join(process.env.RSC_CONSOLE_IMAGES ?? IMAGES, `console-${name}.png`), ...options });
+    await item.screenshot({ path: imagePath(name), ...options });
   };
   await page.setViewportSize({ width: 1160, height: 660 });
-  await createStream(url, "orders", 32, ["billing", "fraud-check"]);
-  await createStream(url, "clicks", 6, ["warehouse"]);
-  await createStream(url, "invoices", 4, ["archive"]);
+  await createStream(url, "order-events", 32, ["billing", "fraud-check"]);
+  await createStream(url, "click-events", 6, ["warehouse"]);
+  await createStream(url, "invoice-events", 4, ["archive"]);
+  const stream = "order-events";
   const names = ["checkout-eu-1", "checkout-eu-2", "checkout-us-1"];
-  const members = names.map((name) => new Member(url, name));
-  const fraud = ["fraud-1", "fraud-2"].map((name) => new Member(url, name, { group: "fraud-check" }));
-  const clicks = [new Member(url, "loader-7", { stream: "clicks", group: "warehouse" })];
-  await settle(url, members);
-  await settle(url, fraud, { group: "fraud-check" });
-  await settle(url, clicks, { stream: "clicks", group: "warehouse" });
+  const members = names.map((name) => new Member(url, name, { stream }));
+  const fraud = ["fraud-1", "fraud-2"].map((name) => new Member(url, name, { stream, group: "fraud-check" }));
+  const clicks = [new Member(url, "loader-7", { stream: "click-events", group: "warehouse" })];
+  await settle(url, members, { stream });
+  await settle(url, fraud, { stream, group: "fraud-check" });
+  await settle(url, clicks, { stream: "click-events", group: "warehouse" });
   const heartbeats = [startHeartbeats(members, 500), startHeartbeats(fraud, 500), startHeartbeats(clicks, 500)];
   await ask("traffic");
 
-  await page.context().route("**/lag/history", (route) => lengthenHistory(route).catch(() => {}));
-  await page.goto(`${url}/console#/group/orders/billing/shards`);
+  await page.goto(`${url}/console#/group/order-events/billing/shards`);
   await page.locator(".cells .cell").first().waitFor();
   await page.waitForTimeout(12_000);
   // A member joins while two others drain slowly.
   members[0].inFlight = 212;
   members[1].inFlight = 0;
   members[2].inFlight = 36;
-  const late = new Member(url, "checkout-us-2");
+  const late = new Member(url, "checkout-us-2", { stream });
   await late.beat();
   heartbeats.push(startHeartbeats([late], 500));
   await page.locator('.cells .cell[data-state="DRAINING"]').first().waitFor();
   await page.waitForTimeout(3_500);
   await shot("shards");
-  await openTab(page, "Overview");
-  await shot("group");
-  await page.emulateMedia({ colorScheme: "dark" });
-  await shot("group-dark");
-  await page.emulateMedia({ colorScheme: "light" });
-  const phone = await browser.page({ width: 390, height: 844 });
-  await phone.goto(`${url}/console#/group/orders/billing`);
-  await phone.locator(".chart .dot").first().waitFor({ state: "attached" });
-  await shot("phone", phone);
-  await phone.close();
 
   for (const member of members) member.finish();
-  await until("it is stable", async () => (await call(url, "GET", "streams/orders/groups/billing")).state === "STABLE");
+  await until("it is stable", async () => (await call(url, "GET", "streams/order-events/groups/billing")).state === "STABLE");
   // Scale in with a backlog on the removed shards.
   await ask("lag");
   await page.goto(`${url}/console#/`);
-  await page.goto(`${url}/console#/group/orders/billing/coordination`);
+  await page.goto(`${url}/console#/group/order-events/billing/coordination`);
   await page.getByRole("button", { name: "Resize stream" }).click();
   const dialog = page.locator("dialog");
   await dialog.getByLabel("New shard count").fill("28");
@@ -115,7 +95,7 @@ export default async function ({ page, url, ask, browser, until }) {
   await shot("migration");
 
   heartbeats.push(startHeartbeats([await addFailures(url, ask)], 500));
-  await page.goto(`${url}/console#/group/payments/ledger/messages?key=14911`);
+  await page.goto(`${url}/console#/group/payment-events/ledger/messages?key=14911`);
   await page.locator(".key-messages").waitFor();
   await page.waitForTimeout(3_000);
   await shot("messages");
@@ -123,8 +103,8 @@ export default async function ({ page, url, ask, browser, until }) {
   await page.locator(".error-counts").waitFor();
   await shot("dead-letters");
 
-  await call(url, "DELETE", "streams/orders/groups/billing/members/checkout-us-2", { requestedBy: "ops", reason: "hangs since 14:10" }).catch(() => {});
-  await fetch(`${url}/coord/v1/streams/clicks/groups/warehouse`, { method: "DELETE", headers: { "content-type": "application/json" }, body: JSON.stringify({ requestedBy: "ops", reason: "is not used" }) });
+  await call(url, "DELETE", "streams/order-events/groups/billing/members/checkout-us-2", { requestedBy: "ops", reason: "hangs since 14:10" }).catch(() => {});
+  await fetch(`${url}/coord/v1/streams/click-events/groups/warehouse`, { method: "DELETE", headers: { "content-type": "application/json" }, body: JSON.stringify({ requestedBy: "ops", reason: "is not used" }) });
   await ask("lose invoices");
   await page.goto(`${url}/console#/`);
   await page.locator(".groups").waitFor();

@@ -15,7 +15,7 @@ export default async function ({ page, url, until }) {
   assert.equal(await page.locator(".verdict").innerText(), "1 group is not sampled yet");
   assert.match(await page.locator('.groups td[data-label="Status"]').innerText(), /^unknown/);
   await page.goto(`${url}/console#/group/orders/billing`);
-  await until("the charts have no data", async () => (await page.locator(".chart-value").allInnerTexts()).slice(0, 3).every((text) => text.includes("unknown")) && (await page.locator(".chart-scale").first().innerText()).includes("no data"));
+  await until("the charts have no data", async () => (await page.locator(".chart-value").allInnerTexts()).every((text) => text.includes("unknown")) && (await page.locator(".chart-scale").first().innerText()).includes("no data"));
   assert.equal(await page.locator(".chart .dot").count(), 0, "unknown values are not plotted");
 
   // This member does not report drain progress.
