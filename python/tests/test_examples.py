@@ -16,11 +16,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from servers import REDIS_SERVER, ROOT, RSC, Servers, wait_until
+from servers import ROOT, RSC, Servers, wait_until
 from support import Program, Stream, running
 
 import rsc
-from rsc.testing import Deployment
 
 GUIDE = "docs/guides/python.md"
 TUTORIAL = "docs/getting-started.md"
@@ -95,36 +94,35 @@ def test_readme_example_handles_its_order(
 def test_tutorial_leads_from_a_handler_to_a_redriven_message(servers: Servers) -> None:
     page = (ROOT / TUTORIAL).read_text()
     lines = [line.removeprefix("$ ") for line in page.splitlines()]
-    _serve, *commands = (line for line in lines if line.startswith(("rsc ", "printf ")))
-    create, publish, describe, publish_refund, pending, skip, redrive = commands
+    commands = (line for line in lines if line.startswith(("rsc ", "printf ", "touch ")))
+    dev, publish, describe, publish_refund, pending, skip, fix, redrive = commands
 
-    deployment = servers.enter_context(Deployment(rsc=RSC, redis_server=REDIS_SERVER))
-    source = snippet(TUTORIAL, 0)
-    variables = {
-        "PATH": f"{Path(RSC).parent}:{os.environ['PATH']}",
-        "RSC_COORDINATOR": deployment.coordinator_url,
-        "RSC_REDIS_URL": deployment.redis_url,
-    }
+    # Buffer lines as a terminal does. With `-u`, the words that two threads print can mix.
+    setup = "import sys; sys.stdout.reconfigure(line_buffering=True, write_through=False)\n"
+    (servers.directory / "consumer.py").write_text(setup + snippet(TUTORIAL, 0))
+    variables = {"PATH": f"{Path(RSC).parent}:{Path(sys.executable).parent}:{os.environ['PATH']}"}
 
     def run(command: str) -> str:
-        return subprocess.check_output(command, shell=True, env=variables, text=True)
+        return subprocess.check_output(
+            command, shell=True, cwd=servers.directory, env=variables, text=True
+        )
 
-    def start_consumer(source: str) -> Program:
-        # Buffer lines as a terminal does. With `-u`, the words that two threads print can mix.
-        setup = "import sys; sys.stdout.reconfigure(line_buffering=True, write_through=False)\n"
-        return Program(*servers.spawn(sys.executable, "-c", setup + source, **variables))
+    def spawn(command: str) -> Program:
+        return Program(*servers.spawn(*command.split(), **variables))
 
     def stop(consumer: Program) -> None:
-        consumer.process.send_signal(signal.SIGTERM)
+        consumer.process.send_signal(signal.SIGINT)
         consumer.finish()
 
-    run(create)
-    first = start_consumer(source)
+    # Other tests need the default ports.
+    first = spawn(dev.replace(" -- ", " --listen 127.0.0.1:0 -- "))
+    first.wait_for("export RSC_REDIS_URL")
+    variables.update(re.findall(r"export (\w+)=(\S+)", first.output()))
     run(publish)
     first.wait_for("alice paid 12")
     first.wait_for("bob paid 5")
 
-    second = start_consumer(source)
+    second = spawn("python consumer.py")
     wait_until(lambda: "is stable: 2 members read 12 shards" in run(describe))
     stop(second)
 
@@ -134,12 +132,11 @@ def test_tutorial_leads_from_a_handler_to_a_redriven_message(servers: Servers) -
     assert "alice paid 7" not in first.output()
     run(skip)
     first.wait_for("alice paid 7")
-    stop(first)
 
-    fixed = start_consumer(source.replace('message.data["amount"] < 0', "False"))
+    run(fix)
     run(redrive)
-    fixed.wait_for("alice paid -3")
-    stop(fixed)
+    first.wait_for("alice paid -3")
+    stop(first)
 
 
 @pytest.mark.parametrize(
