@@ -104,6 +104,8 @@ pub struct RetryResponse {
     pub dry_run: bool,
     /// The messages whose owners have been asked to run them now, or as soon as a running attempt fails.
     pub messages: Vec<MessageRef>,
+    /// How many of those messages are in a call, which has to end first.
+    pub running: u64,
     /// The 20 most frequent errors of those messages.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub errors: Vec<ErrorCount>,

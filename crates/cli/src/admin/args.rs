@@ -5,8 +5,10 @@ use std::io::{self, IsTerminal};
 use clap::Args;
 use rsc_process::args::Output;
 use rsc_process::connection::CoordinatorArguments;
+use rsc_process::log_writer::print_line;
 
 use super::error::{CommandError, CommandResult};
+use super::output::format::escaped;
 
 /// Coordinator addresses and credentials.
 #[derive(Args, Clone, Debug)]
@@ -85,9 +87,15 @@ impl ChangeArguments {
     }
 
     /// Fails without `--reason`, so that the user is not asked to confirm a change that would be
-    /// rejected. A dry run needs no reason. `loss` says which messages are lost.
+    /// rejected. A dry run only warns. `loss` says which messages are lost.
     pub(super) fn require_reason(&self, loss: &str) -> CommandResult {
-        if self.dry_run || self.reason.as_ref().is_some_and(|reason| !reason.trim().is_empty()) {
+        if self.reason.as_ref().is_some_and(|reason| !reason.trim().is_empty()) {
+            return Ok(());
+        }
+        if self.dry_run {
+            print_line(&escaped(&format!(
+                "warning: without --dry-run, --reason is required, because {loss}"
+            )));
             return Ok(());
         }
         Err(CommandError::usage(format!("--reason is required, because {loss}")))

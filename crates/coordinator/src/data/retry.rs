@@ -47,6 +47,7 @@ struct Retry {
 struct Target {
     id: EntryId,
     deliveries: u64,
+    is_running: bool,
     /// Only a selection may see it.
     last_error: Option<String>,
 }
@@ -102,6 +103,7 @@ impl Retry {
                 without_owner.insert(shard);
             }
             for target in targets.into_iter().take(stored) {
+                response.running += u64::from(target.is_running);
                 errors.add(target.last_error.as_deref());
                 response.messages.push(MessageRef { id: target.id, shard_index: shard });
             }
@@ -198,9 +200,10 @@ impl Retry {
         let ids: Vec<EntryId> = blocked.rows.values().filter(is_selected).map(|row| row.id).collect();
         for ids in ids.chunks(BATCH_SIZE) {
             for (id, deliveries) in read_pending(&self.data, &self.group, shard, ids).await?.entries {
+                let is_running = blocked.rows.get(&id).is_some_and(|row| row.state.is_in_handler());
                 let row = blocked.rows.get(&id).filter(|_| !self.selection.is_empty());
                 let last_error = row.and_then(|row| row.last_error.clone());
-                targets.push(Target { id, deliveries, last_error });
+                targets.push(Target { id, deliveries, is_running, last_error });
             }
         }
         Ok(targets)

@@ -46,14 +46,24 @@ pub(crate) async fn retry(client: &Client, screen: &Screen, arguments: &RetryArg
 }
 
 fn describe(response: &RetryResponse) -> Outcome {
-    let RetryResponse { dry_run, messages, errors, remaining, .. } = response;
+    let RetryResponse { dry_run, messages, running, errors, remaining, .. } = response;
     let total = messages.len() as u64;
     if total == 0 && *remaining == 0 {
         let line = "no message that waits for another attempt matches; see rsc pending".to_owned();
         return Outcome { is_empty: true, ..Outcome::line(line) };
     }
     let verb = if *dry_run { "would be" } else { "will be" };
-    let mut lines = vec![format!("{} {verb} retried now", pluralize(total, "message"))];
+    let due = total.saturating_sub(*running);
+    let mut lines = Vec::new();
+    if due > 0 || *running == 0 {
+        lines.push(format!("{} {verb} retried now", pluralize(due, "message")));
+    }
+    if *running > 0 {
+        lines.push(format!(
+            "{} {verb} retried once the running call has ended, unless it succeeds",
+            pluralize(*running, "message")
+        ));
+    }
     lines.extend(error_lines(errors, total));
     if *remaining > 0 {
         lines.push(format!("- {remaining} more match; run the command again"));

@@ -47,11 +47,13 @@ pub(super) fn key_text(FieldText(bytes): &FieldText) -> String {
     }
 }
 
+const NO_ERROR: &str = "(no error)";
+
 /// Returns the count and the text of each error, and then a row for the rest of `total`.
 pub(super) fn error_rows(errors: &[ErrorCount], total: u64) -> Vec<(u64, &str)> {
     let mut rows = Vec::new();
     for ErrorCount { error, count } in errors {
-        rows.push((*count, if error.is_empty() { "(no error)" } else { error.as_str() }));
+        rows.push((*count, if error.is_empty() { NO_ERROR } else { error.as_str() }));
     }
     let others = total.saturating_sub(errors.iter().map(|counted| counted.count).sum());
     if others > 0 && !errors.is_empty() {
@@ -62,5 +64,8 @@ pub(super) fn error_rows(errors: &[ErrorCount], total: u64) -> Vec<(u64, &str)> 
 
 /// Like [`error_rows`], as lines of a plan.
 pub(super) fn error_lines(errors: &[ErrorCount], total: u64) -> impl Iterator<Item = String> {
-    error_rows(errors, total).into_iter().map(|(count, error)| format!("- {count} with error: {error}"))
+    error_rows(errors, total).into_iter().map(|(count, error)| match error {
+        NO_ERROR => format!("- {count} without an error so far"),
+        _ => format!("- {count} with error: {error}"),
+    })
 }
