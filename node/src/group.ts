@@ -49,6 +49,13 @@ export interface SkipOptions {
   backlog?: boolean;
   /** Keeps no dead letters, so the messages are lost. It requires `backlog` and a `reason`. */
   discard?: boolean;
+  /**
+   * Aborts the `signal` of the key's running handler, whose messages are then skipped whatever it returns. It
+   * requires `backlog`. The call returns once the request is stored, and the signal follows about a second later.
+   *
+   * A batch that also has other keys, a request of the HTTP sidecar and a pulled message are not cancelled.
+   */
+  cancel?: boolean;
   /** The reason for the audit log. */
   reason?: string;
 }
@@ -112,13 +119,18 @@ export class Group<T = unknown> implements AsyncDisposable {
     return this.#call(key, "retry");
   }
 
-  /** Dead-letters the message that blocks a key, or its backlog. A handler that is running finishes first. */
+  /**
+   * Dead-letters the message that blocks a key, or its backlog.
+   *
+   * Without `cancel`, a handler that is running finishes first.
+   */
   async skip(key: Key, options: SkipOptions = {}): Promise<Skipped> {
-    const { backlog = false, discard = false, reason = "", ...unknown } = options;
+    const { backlog = false, discard = false, cancel = false, reason = "", ...unknown } = options;
     rejectUnknown(unknown);
     if (typeof backlog !== "boolean") throw new TypeError("backlog must be a boolean");
     if (typeof discard !== "boolean") throw new TypeError("discard must be a boolean");
-    return this.#call(key, { skip: { backlog, discard, reason: checkText("reason", reason) } });
+    if (typeof cancel !== "boolean") throw new TypeError("cancel must be a boolean");
+    return this.#call(key, { skip: { backlog, discard, cancel, reason: checkText("reason", reason) } });
   }
 
   /**

@@ -31,6 +31,8 @@ export interface Message<T = unknown> {
   /**
    * Aborts at `handlerTimeout`, and when the shard is lost. The handler's result then no longer counts, and
    * its key waits until it returns.
+   *
+   * It also aborts, with an `AbortError`, when `Group.skip` cancels the call.
    */
   readonly signal: AbortSignal;
   /** The entry ID, which is unique only within its shard. */

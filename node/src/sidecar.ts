@@ -37,7 +37,14 @@ interface Failure {
 type Event =
   | { type: "reply"; id: number; value: unknown; failure: Failure | null }
   | { type: "call"; call: number; client: number; deliveries: Delivery[] }
-  | { type: "abort"; call: number; isTimeout: boolean; reason: string };
+  | { type: "abort"; call: number; cause: keyof typeof ABORT_ERRORS; reason: string };
+
+/** Creates the `reason` of a handler's signal, for each cause of an abort. */
+const ABORT_ERRORS = {
+  timeout: (reason: string) => new DOMException(reason, "TimeoutError"),
+  request: (reason: string) => new DOMException(reason, "AbortError"),
+  lease: (reason: string) => new errors.ShardLostError(reason),
+};
 
 /** One call of a handler. It creates its signal on demand, because that costs more than a quick handler. */
 class Call {
@@ -220,8 +227,7 @@ export class Sidecar {
         if (!call) return;
         // A call that has not started is declined instead, so that it does not count as a failure.
         if (call.hasStarted) this.send("aborted", { call: event.call });
-        const { isTimeout, reason } = event;
-        call.abort(isTimeout ? new DOMException(reason, "TimeoutError") : new errors.ShardLostError(reason));
+        call.abort(ABORT_ERRORS[event.cause](event.reason));
       }
     }
   }

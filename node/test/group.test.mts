@@ -1,6 +1,7 @@
 // The binding of `Group`. The Rust tests cover its requests.
 
 import assert from "node:assert/strict";
+import { once } from "node:events";
 import { test } from "node:test";
 
 import * as rsc from "redis-stream-coordinator";
@@ -33,6 +34,32 @@ test("a group acts on a binary key", async () => {
   );
   assert.deepEqual(letters[0]!.publishedAt, status.oldestPublishedAt);
   assert.equal(await group.redrive(key), 3);
+  await consumer.close();
+  await running;
+});
+
+test("a cancel aborts the handler's signal, and skips only the earlier messages", async () => {
+  await using deployment = await Deployment.start({ config: LONG_LEASE });
+  const stream = await deployment.createStream<string>("chats");
+  const producer = stream.producer();
+  const consumer = stream.consumer();
+  const signals: AbortSignal[] = [];
+  const handle = async ({ data, signal }: rsc.Message<string>) => {
+    signals.push(signal);
+    if (data === "stopped") await once(signal, "abort");
+  };
+  const running = consumer.run(handle, { handleSignals: false });
+  const group = stream.groupClient();
+
+  await producer.publishBatch([{ key: "chat", data: "stopped" }]);
+  await waitFor(() => signals.length === 1);
+  await group.skip("chat", { backlog: true, cancel: true });
+  await producer.publishBatch([{ key: "chat", data: "next" }]);
+  await stream.waitUntilConsumed("30s");
+  const reasons = signals.map((signal) => signal.reason?.name);
+  assert.deepEqual(reasons, ["AbortError", undefined]);
+  const skipped = (await group.deadLetters("chat")).map((letter) => letter.data);
+  assert.deepEqual(skipped, ["stopped"]);
   await consumer.close();
   await running;
 });

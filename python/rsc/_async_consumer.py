@@ -81,7 +81,8 @@ class AsyncConsumer(BaseConsumer[Result]):
         A handler is cancelled if its shard is lost, its drain times out or it exceeds
         `handler_timeout`. If it goes on, it blocks its key until it returns, and a new task takes
         its place. Cancelling does not stop a thread that the handler awaits, as with
-        `asyncio.to_thread`. Wait for that thread, or the retry runs beside it.
+        `asyncio.to_thread`. Wait for that thread, or the retry runs beside it. `Group.skip` can
+        cancel a handler too.
 
         Cancelling `run` stops the consumer gracefully. Cancelling it again also cancels the
         handlers.

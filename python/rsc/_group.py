@@ -130,12 +130,13 @@ class BaseGroup:
         self._native = None
 
     def _skip(
-        self, key: Key, backlog: bool, discard: bool, reason: str
+        self, key: Key, backlog: bool, discard: bool, cancel: bool, reason: str
     ) -> _native.Operation[tuple[int | None, bool, bool, list[str]]]:
         return self._open().skip(
             encode_key(key),
             check.instance("backlog", backlog, bool),
             check.instance("discard", discard, bool),
+            check.instance("cancel", cancel, bool),
             check.text("reason", reason),
         )
 
@@ -165,17 +166,30 @@ class Group(BaseGroup):
         return Retried(*_bridge.result(self._open().retry(encode_key(key))))
 
     def skip(
-        self, key: Key, *, backlog: bool = False, discard: bool = False, reason: str = ""
+        self,
+        key: Key,
+        *,
+        backlog: bool = False,
+        discard: bool = False,
+        cancel: bool = False,
+        reason: str = "",
     ) -> Skipped:
-        """Dead-letters the message that blocks a key. A handler that is running finishes first.
+        """Dead-letters the message that blocks a key.
+
+        Without `cancel`, a handler that is running finishes first.
 
         Args:
             backlog: Skips all of the key's unfinished messages that were published before the call.
             discard: Keeps no dead letters, so the messages are lost. It requires `backlog` and a
                 `reason`.
+            cancel: Cancels the key's running handler as a timeout does, but counts no failure. Its
+                messages are then skipped whatever it returns. It requires `backlog`. The call
+                returns once the request is stored, and the signal follows about a second later.
+                A batch that also has other keys, a request of the HTTP sidecar and a pulled
+                message are not cancelled.
             reason: The reason for the audit log.
         """
-        return Skipped(*_bridge.result(self._skip(key, backlog, discard, reason)))
+        return Skipped(*_bridge.result(self._skip(key, backlog, discard, cancel, reason)))
 
     def dead_letters(self, key: Key, *, limit: int = 100) -> list[Message]:
         """Returns up to `limit` of a key's dead letters, oldest first.
@@ -216,10 +230,18 @@ class AsyncGroup(BaseGroup):
         return Retried(*await _bridge.result_async(self._open().retry(encode_key(key))))
 
     async def skip(
-        self, key: Key, *, backlog: bool = False, discard: bool = False, reason: str = ""
+        self,
+        key: Key,
+        *,
+        backlog: bool = False,
+        discard: bool = False,
+        cancel: bool = False,
+        reason: str = "",
     ) -> Skipped:
         """See `Group.skip`."""
-        return Skipped(*await _bridge.result_async(self._skip(key, backlog, discard, reason)))
+        return Skipped(
+            *await _bridge.result_async(self._skip(key, backlog, discard, cancel, reason))
+        )
 
     async def dead_letters(self, key: Key, *, limit: int = 100) -> list[Message]:
         """See `Group.dead_letters`."""

@@ -270,6 +270,9 @@ class Message:
 
         The message is then delivered again, whatever the handler returns. A handler that keeps
         its key after `handoff_wait` stays current.
+
+        It also turns false when `Group.skip` cancels the call. The messages that the request
+        covers are then skipped.
         """
         return self._raw.is_current()
 

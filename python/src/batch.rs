@@ -221,6 +221,8 @@ impl Batch {
         if let Some(first) = work.messages().next() {
             let is_raised = |error: &BoxError| !error.is::<Declined>() && !error.is::<Interrupted>();
             match result {
+                // The application has asked for this, and its handler may end in any way.
+                _ if matches!(interrupted, Interrupted::Requested) => {}
                 Ok(()) => tracing::warn!(
                     stream = self.name.stream, group = self.name.group, shard = first.stream_key(),
                     key = first.printable_key(), id = first.id(),

@@ -136,9 +136,16 @@ impl Group {
         })
     }
 
-    fn skip(&self, key: Vec<u8>, backlog: bool, discard: bool, reason: String) -> Result<Operation, Failure> {
+    fn skip(
+        &self,
+        key: Vec<u8>,
+        backlog: bool,
+        discard: bool,
+        cancel: bool,
+        reason: String,
+    ) -> Result<Operation, Failure> {
         self.spawn(move |group| async move {
-            let skipped = group.skip(key, SkipOptions { backlog, discard, reason }).await?;
+            let skipped = group.skip(key, SkipOptions { backlog, discard, cancel, reason }).await?;
             Ok((skipped.count, skipped.is_lower_bound, skipped.is_finished, skipped.warnings))
         })
     }

@@ -62,6 +62,34 @@ def test_async_group_has_the_same_calls(deployment: Deployment) -> None:
     stream.consume(fail, timeout=45)
 
 
+@pytest.mark.parametrize("is_async", [False, True])
+def test_cancel_stops_the_handler_without_a_warning(
+    deployment: Deployment, caplog: pytest.LogCaptureFixture, is_async: bool
+) -> None:
+    stream = deployment.create_stream(f"cancel-{is_async}")
+    started: list[str] = []
+
+    def handle(message: rsc.Message) -> None:
+        started.append(message.data)
+        wait_until(lambda: message.data == "next" or not message.is_current)
+
+    async def handle_async(message: rsc.Message) -> None:
+        started.append(message.data)
+        await asyncio.sleep(0 if message.data == "next" else 300)
+
+    consumer = stream.async_consumer() if is_async else stream.consumer()
+    with stream.group_client() as group, running(consumer, handle_async if is_async else handle):
+        stream.publish("chat", "stopped")
+        wait_until(lambda: started == ["stopped"])
+        group.skip("chat", backlog=True, cancel=True)
+        stream.publish("chat", "next")
+        stream.wait_until_consumed(45)
+        assert [letter.data for letter in group.dead_letters("chat")] == ["stopped"]
+    assert started == ["stopped", "next"]
+    warnings = [record.getMessage() for record in caplog.records if record.levelname == "WARNING"]
+    assert not [warning for warning in warnings if "chat" in warning]
+
+
 def test_group_errors_name_their_cause(stream: Stream) -> None:
     with pytest.raises(rsc.RejectedError, match="GROUP_NOT_FOUND"):
         rsc.Group(stream.name, "missing", **stream.urls).key_status("k")

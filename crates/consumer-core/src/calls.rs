@@ -3,6 +3,9 @@
 //! A call that Redis does not count yet is *prepared* first: a crash suspect waits for its turn, and the
 //! attempts are stored. A handler's call is cancelled at `handler_timeout` or with its lease. Until it ends,
 //! it is then *overdue* (protocol: "Overdue calls").
+//!
+//! A request can cancel it earlier (protocol: "Cancelling a call"). That is no sign of trouble, so the call
+//! keeps its stage, its handler and its time limit. Only its outcome no longer counts.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -50,6 +53,7 @@ struct Call {
     open_tickets: usize,
     /// False if the reserved handler no longer waits for the call.
     has_handler: bool,
+    is_cancelled_on_request: bool,
 }
 
 /// The stages follow each other in this order. Most calls are only ever `Running`.
@@ -132,8 +136,14 @@ impl Calls {
                 complete(step, sessions, attempt, Next::DeadLetter);
                 continue;
             }
-            let mut call =
-                Call { kind, stage: CallStage::Prepared, attempts, open_tickets: 0, has_handler: true };
+            let mut call = Call {
+                kind,
+                stage: CallStage::Prepared,
+                attempts,
+                open_tickets: 0,
+                has_handler: true,
+                is_cancelled_on_request: false,
+            };
             if call.attempts().all(Attempt::is_stored) {
                 call.start(step, sessions, id);
             } else {
@@ -339,12 +349,13 @@ impl Calls {
         }
     }
 
-    /// Moves each call on as far as the time, the leases and the other suspects allow.
+    /// Moves each call on as far as the time, the leases, the requests and the other suspects allow.
     pub(crate) fn review(&mut self, step: &mut Step<'_>, sessions: &mut Sessions) {
         self.review_at = None;
         self.has_waiting_suspect = false;
         let mut calls = std::mem::take(&mut self.calls);
         for (id, call) in &mut calls {
+            call.follow_cancel_requests(step, sessions, *id);
             match call.stage {
                 CallStage::AwaitingTurn { until } => call.await_turn(step, sessions, *id, until),
                 CallStage::Storing { .. } | CallStage::Prepared => {}
@@ -379,13 +390,14 @@ impl Calls {
             return self.review_no_later_than(let_go_at);
         }
         let mut scope = OutcomeScope { messages: call.open_tickets, ..OutcomeScope::of(call.attempts()) };
+        let Some(outcome) = call.imposed_outcome() else { return };
         let may_retain = step.consumer.settings.handoff_wait.is_some();
         for slot in &mut call.attempts {
             let Some(attempt) = slot.take_if(|attempt| !(may_retain && is_protected(sessions, attempt)))
             else {
                 continue;
             };
-            end_attempt(step, sessions, attempt, &overdue.reason.into(), scope);
+            end_attempt(step, sessions, attempt, &outcome, scope);
             scope.is_first = false;
         }
     }
@@ -536,6 +548,34 @@ impl Call {
         }
     }
 
+    /// Cancels a handler's call if a request covers one of its messages, and it has no other key.
+    fn follow_cancel_requests(&mut self, step: &mut Step<'_>, sessions: &Sessions, id: CallId) {
+        let may_cancel = self.kind == CallKind::Handler && step.consumer.settings.cancels_on_request;
+        let has_started = self.open_tickets > 0;
+        if !may_cancel || !has_started || self.is_cancelled_on_request || mutant!(CancelIgnored) {
+            return;
+        }
+        let is_requested = |attempt: &&Attempt| {
+            step.consumer
+                .scheduler
+                .shard(attempt.taken.shard())
+                .buffer
+                .is_cancel_requested(&attempt.taken.slot.entry)
+        };
+        let Some(covered) = self.attempts().find(is_requested) else { return };
+        let entry = &covered.taken.slot.entry;
+        let has_one_key = self.attempts().all(|attempt| attempt.taken.slot.entry.key() == entry.key());
+        if !has_one_key && !mutant!(CancelsOtherKeys) {
+            return;
+        }
+        // An overdue call has had its signal.
+        if matches!(self.stage, CallStage::Running { .. }) {
+            report(step, sessions, covered, Notice::CallCancelled(Arc::clone(entry)));
+            step.actions.push(Action::Cancel(id, Cancellation::Requested));
+        }
+        self.is_cancelled_on_request = true;
+    }
+
     /// Reports a slow call, and cancels one that has timed out or lost a lease.
     fn check_running(&mut self, step: &mut Step<'_>, sessions: &Sessions, id: CallId, since: Duration) {
         let stalled_after = step.consumer.settings.stalled_after;
@@ -563,6 +603,9 @@ impl Call {
 
     /// Returns the outcome that counts instead of the handler's, if it was asked to stop.
     fn imposed_outcome(&self) -> Option<Outcome> {
+        if self.is_cancelled_on_request && !mutant!(CancelledSuccessCounts) {
+            return Some(Outcome::CancelledOnRequest);
+        }
         match self.stage {
             CallStage::Overdue(Overdue { reason, asked_at: Some(_), .. }) => Some(reason.into()),
             _ => None,
@@ -576,6 +619,7 @@ impl From<Cancellation> for Outcome {
         match reason {
             Cancellation::TimedOut(_) => Outcome::Failed { error, kind: FailureKind::Timeout },
             Cancellation::LeaseEnded => Outcome::Interrupted(error),
+            Cancellation::Requested => Outcome::CancelledOnRequest,
         }
     }
 }
@@ -614,6 +658,7 @@ fn end_attempt(
         let call_time = attempt.elapsed(context.now);
         match outcome {
             Outcome::Handled => context.consumer.saturation.add_success(call_time, context.now),
+            Outcome::CancelledOnRequest => context.consumer.saturation.add_progress(call_time, context.now),
             // A timeout is noted with its cancellation, because the call may never end.
             Outcome::Failed { kind: FailureKind::Timeout, .. } => {}
             _ => context.consumer.saturation.add_unsuccessful_call(call_time, context.now),

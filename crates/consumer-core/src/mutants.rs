@@ -84,6 +84,12 @@ pub enum Mutant {
     SkipsLaterMessages,
     /// A message is skipped beside its running call.
     SkipsRunningMessage,
+    /// A request cancels a call that also has other keys.
+    CancelsOtherKeys,
+    /// The success of a call counts although a request has cancelled it.
+    CancelledSuccessCounts,
+    /// A consumer skips a backlog without cancelling its call.
+    CancelIgnored,
     /// A report says nothing of the keys that wait for a handler with only a few messages.
     UnlistedKeysNotReported,
 }

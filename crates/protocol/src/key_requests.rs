@@ -10,6 +10,8 @@ use crate::monitoring::EntryId;
 
 /// The most bytes in a mailbox's field `requests`, which lists them separated by spaces. A longer one is ignored.
 pub const MAX_REQUESTS_BYTES: usize = 64 * 1_024;
+/// No text in base64 looks like this, because the length of one is a multiple of four.
+const CANCEL_SUFFIX: &str = ":cancel";
 
 /// A request to a shard's owner. Its text identifies it, so storing it twice changes nothing.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -29,6 +31,7 @@ pub enum KeyRequest {
         requester: String,
     },
     /// `skip:<last ID>:<key>:<requester>` or `discard:<last ID>:<key>`, with the texts in base64.
+    /// Either ends with `:cancel` if it [cancels](BacklogRequest::cancels_call).
     SkipBacklog(BacklogRequest),
 }
 
@@ -41,6 +44,8 @@ pub struct BacklogRequest {
     pub last_id: EntryId,
     /// The way in which the messages are finished.
     pub disposal: Disposal,
+    /// Whether a running call is cancelled, if it has one of the messages and no other key.
+    pub cancels_call: bool,
 }
 
 /// The way to finish the messages of a [`BacklogRequest`].
@@ -85,13 +90,14 @@ impl fmt::Display for KeyRequest {
             KeyRequest::Skip { id, requester } => {
                 write!(formatter, "message:{id}:{}", STANDARD.encode(requester))
             }
-            KeyRequest::SkipBacklog(BacklogRequest { key, last_id, disposal }) => {
+            KeyRequest::SkipBacklog(BacklogRequest { key, last_id, disposal, cancels_call }) => {
+                let suffix = if *cancels_call { CANCEL_SUFFIX } else { "" };
                 let key = STANDARD.encode(key);
                 match disposal {
                     Disposal::DeadLetter { requester } => {
-                        write!(formatter, "skip:{last_id}:{key}:{}", STANDARD.encode(requester))
+                        write!(formatter, "skip:{last_id}:{key}:{}{suffix}", STANDARD.encode(requester))
                     }
-                    Disposal::Discard => write!(formatter, "discard:{last_id}:{key}"),
+                    Disposal::Discard => write!(formatter, "discard:{last_id}:{key}{suffix}"),
                 }
             }
         }
@@ -105,19 +111,22 @@ impl FromStr for KeyRequest {
         let parse_id = |id: &str| id.parse().map_err(|_| InvalidRequest);
         let decode = |text: &str| STANDARD.decode(text).map_err(|_| InvalidRequest);
         let decode_text = |text: &str| String::from_utf8(decode(text)?).map_err(|_| InvalidRequest);
+        let cancels_call = text.ends_with(CANCEL_SUFFIX);
+        let text = text.strip_suffix(CANCEL_SUFFIX).unwrap_or(text);
         let backlog = |last_id, key, disposal| {
             Ok(KeyRequest::SkipBacklog(BacklogRequest {
                 key: decode(key)?,
                 last_id: parse_id(last_id)?,
                 disposal,
+                cancels_call,
             }))
         };
         match text.split(':').collect::<Vec<_>>()[..] {
-            ["retry", id, attempts] => Ok(KeyRequest::Retry {
+            ["retry", id, attempts] if !cancels_call => Ok(KeyRequest::Retry {
                 id: parse_id(id)?,
                 attempts: attempts.parse().map_err(|_| InvalidRequest)?,
             }),
-            ["message", id, requester] => {
+            ["message", id, requester] if !cancels_call => {
                 Ok(KeyRequest::Skip { id: parse_id(id)?, requester: decode_text(requester)? })
             }
             ["skip", last_id, key, requester] => {
@@ -135,8 +144,15 @@ mod tests {
 
     #[test]
     fn list_keeps_only_the_entries_that_can_be_removed_by_their_text() {
-        let valid = ["retry:5-1:3", "skip:7-0:/yA6:YW5u", "discard:7-0:YQ==", "message:7-0:YW5u"];
-        let list = format!("{} retry:05-1:3 pause:1-0 discard:7-0:! ", valid.join(" "));
+        let valid = [
+            "retry:5-1:3",
+            "skip:7-0:/yA6:YW5u",
+            "discard:7-0:YQ==",
+            "message:7-0:YW5u",
+            "skip:7-0:YQ==:YW5u:cancel",
+            "discard:7-0:YQ==:cancel",
+        ];
+        let list = format!("{} retry:05-1:3 retry:5-1:3:cancel pause:1-0 discard:7-0:! ", valid.join(" "));
         let requests = parse_requests(&list);
         assert_eq!(requests.iter().map(KeyRequest::to_string).collect::<Vec<_>>(), valid);
         let KeyRequest::SkipBacklog(backlog) = &requests[1] else { panic!("{requests:?}") };

@@ -344,6 +344,9 @@ pub struct SkipRequest {
     /// Keep no dead letters of the backlog. Needs `backlog`, and a `reason` outside a dry run.
     #[serde(default)]
     pub discard: bool,
+    /// Also cancel the key's running call, and respond without waiting for the consumers. Needs `backlog`.
+    #[serde(default)]
+    pub cancel: bool,
     /// Limit the backlog to these shards, and in each of them to the messages up to this ID.
     pub last_ids: Option<BTreeSet<MessageRef>>,
     /// The requester, for the audit log and the dead letters. Must not be blank.

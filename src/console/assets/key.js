@@ -5,6 +5,7 @@ import { adminPath, get, monitoringPath, post } from "./api.js";
 import { amount, millis, plural, shards, time } from "./format.js";
 import { confirmPlan, warnings } from "./actions.js";
 import { DeadLetters } from "./dead-letters.js";
+import { checkField } from "./dialog.js";
 import { canWrite } from "./login.js";
 import { Messages } from "./messages.js";
 import { errorText, keyText } from "./payloads.js";
@@ -138,13 +139,15 @@ class KeyView {
   }
 
   confirm({ name, text, endpoint, fields, show, isEmpty }) {
+    const cancel = fields?.backlog && checkField("Cancel the key's running handler");
+    const request = () => ({ ...fields, key: this.key, cancel: cancel?.input.checked });
     confirmPlan({
       title: name,
       text: [text, h("br", {}), "Key: ", keyText(this.key)],
-      fields: [],
+      fields: cancel ? [cancel] : [],
       action: name,
       session: this.session,
-      send: (body) => post(adminPath(this.group, endpoint), { ...body, ...fields, key: this.key }),
+      send: (body) => post(adminPath(this.group, endpoint), { ...body, ...request() }),
       show,
       isEmpty,
       onDone: (result) => {

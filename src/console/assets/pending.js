@@ -45,9 +45,10 @@ function stateBadge(row) {
   return h("span", {}, keyStateBadge(row.isSkipped ? "SKIPPED" : row.state), retained);
 }
 
-function describeRetry({ dryRun, messages, ...result }) {
+function describeRetry({ dryRun, messages, running, ...result }) {
+  const when = running ? "once the running call has ended, unless it succeeds" : "now";
   const text = messages.length
-    ? `${plural(messages.length, "message")} ${dryRun ? "would" : "will"} be retried now.`
+    ? `${plural(messages.length, "message")} ${dryRun ? "would" : "will"} be retried ${when}.`
     : "No message of this key waits for another attempt.";
   return [h("p", {}, text), warnings(result)];
 }

@@ -91,6 +91,7 @@ pub(crate) async fn skip(
     if request.backlog {
         requested["backlog"] = true.into();
         requested["discard"] = request.discard.into();
+        requested["cancel"] = request.cancel.into();
     }
     // The audit entry of a failed request also says what was requested.
     record_change(&http, &requested, ());

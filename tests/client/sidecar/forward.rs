@@ -226,6 +226,25 @@ async fn key_waits_for_a_request_whose_lease_has_expired() {
 }
 
 #[tokio::test]
+async fn success_counts_although_a_request_asks_to_cancel() {
+    let forwarding = Forwarding::new().await;
+    forwarding.publish("running", json!(["hold"])).await;
+    forwarding.publish("delayed", json!([{"status": 429, "headers": {"retry-after": "300"}}])).await;
+    let mut application = forwarding.start_application();
+    let _sidecar = forwarding.start_sidecar(&[]);
+    forwarding.requests(2).await;
+    for key in ["running", "delayed"] {
+        let body = json!({"key": key, "backlog": true, "cancel": true, "requestedBy": "test"});
+        forwarding.fixture.daemon.api().post("/coord/v1/streams/orders/groups/g/skip", &body).await.success();
+    }
+    wait_until("the requests are read", async || !forwarding.dead_letters().await.is_empty()).await;
+
+    application.signal(Signal::USR2);
+    wait_until_acked(&forwarding.fixture.redis, 1).await;
+    assert_eq!(Vec::from_iter(forwarding.dead_letters().await.into_keys()), ["delayed"]);
+}
+
+#[tokio::test]
 async fn success_that_is_cut_off_is_a_failure() {
     let forwarding = Forwarding::new().await;
     forwarding.publish("a", json!([{"status": 200, "body": "cut"}])).await;

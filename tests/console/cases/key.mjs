@@ -46,4 +46,12 @@ export default async function ({ page, url, ask, until }) {
   await confirm("Redrive selected", /^1 dead letter would be redriven/, "Redrive");
   await confirm("Discard backlog", /1 message would be discarded/);
   await shows(".key-status", /backlog is being skipped/);
+
+  await page.getByRole("button", { name: "Skip backlog", exact: true }).click();
+  await dialog.getByLabel("Requested by").fill("tester");
+  await dialog.getByLabel("Cancel the key's running handler").check();
+  const request = page.waitForRequest(/\/skip$/);
+  await dialog.getByRole("button", { name: "Show plan" }).click();
+  assert.equal((await request).postDataJSON().cancel, true);
+  await shows("dialog .plan", /would be dead-lettered/);
 }

@@ -144,7 +144,7 @@ async fn retry_covers_a_running_attempt_whatever_other_shards_support() {
     for state in ["RUNNING", "OVERDUE"] {
         fixture.set(0, "requests", "");
         fixture.list(0, "1-1", state);
-        fixture.post("retry", json!({"key": "a"})).await.success();
+        assert_eq!(fixture.post("retry", json!({"key": "a"})).await.success()["running"], 1);
         assert_eq!(fixture.requests(0), "retry:1-1:3");
     }
 }
@@ -228,6 +228,7 @@ async fn refuses_ambiguous_requests_and_owners_that_do_not_follow_them() {
         ("retry", json!({"all": true, "key": "a"})),
         ("skip", json!({"backlog": true})),
         ("skip", json!({"backlog": true, "key": "a", "error": "down"})),
+        ("skip", json!({"cancel": true, "key": "a"})),
         ("skip", json!({"discard": true, "key": "a", "reason": "r"})),
     ] {
         fixture.post(action, body).await.expect_error(ErrorCode::InvalidRequest);

@@ -175,6 +175,13 @@ impl ConsumerBuilder {
         self
     }
 
+    /// Lets calls finish although a request asks to cancel them, because the handler could not pass that on.
+    #[doc(hidden)]
+    pub fn without_cancel_requests(mut self) -> Self {
+        self.options.core.cancels_on_request = false;
+        self
+    }
+
     /// Makes the will wait for a second process, in which the handlers run (ADR 0022).
     ///
     /// `share` gets a descriptor of each will's socket before it connects. That process must keep it open

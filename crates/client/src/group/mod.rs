@@ -65,6 +65,11 @@ pub struct SkipOptions {
     pub backlog: bool,
     /// Keeps no dead letters, so the messages are lost. It requires `backlog` and a `reason`.
     pub discard: bool,
+    /// Cancels the key's running handler, whose messages are then skipped whatever it returns. It requires
+    /// `backlog`. The call returns once the request is stored, and the handler is cancelled about a second later.
+    ///
+    /// A batch that also has other keys, a request of the HTTP sidecar and a pulled message are not cancelled.
+    pub cancel: bool,
     /// The reason for the audit log, which must not contain the key if that is confidential.
     pub reason: String,
 }
@@ -112,7 +117,7 @@ impl Group {
 
     /// Dead-letters the message that blocks a key, or skips its whole backlog.
     ///
-    /// A handler that is running finishes first.
+    /// A handler that is running finishes first, unless it is [cancelled](SkipOptions::cancel).
     ///
     /// # Errors
     /// Fails if no coordinator answers, or if it rejects the request.
@@ -121,6 +126,7 @@ impl Group {
         let mut body = change_of(key.as_ref());
         body.insert("backlog".to_owned(), options.backlog.into());
         body.insert("discard".to_owned(), options.discard.into());
+        body.insert("cancel".to_owned(), options.cancel.into());
         body.insert("reason".to_owned(), options.reason.into());
         let plan: Plan<SkipResponse> = self.plan(path, &body, self.timeout).await?;
         let response = self.confirm(path, body, plan.confirm_with).await?;

@@ -222,11 +222,11 @@ fn follow_overdue_keys(step: &mut Step<'_>, sessions: &mut Sessions) {
 fn advance_sessions(step: &mut Step<'_>, sessions: &mut Sessions, calls: &mut Calls) -> Option<Duration> {
     let mut last_served = None;
     loop {
-        let mut has_lease_changed = false;
+        let mut must_review_calls = false;
         while let Some(session) = step.consumer.touched.pop() {
-            has_lease_changed |= sessions.advance(step, session);
+            must_review_calls |= sessions.advance(step, session);
         }
-        if has_lease_changed {
+        if must_review_calls {
             calls.review(step, sessions);
             continue;
         }

@@ -85,6 +85,9 @@ pub enum Cancellation {
     /// Its shard or retained key was lost, or the drain has timed out.
     #[error("cancelled because the shard was lost or its drain timed out")]
     LeaseEnded,
+    /// A request has skipped its messages. This does not make it overdue, so one of the other reasons can follow.
+    #[error("cancelled on request")]
+    Requested,
 }
 
 /// A message whose attempt starts.

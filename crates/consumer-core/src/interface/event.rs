@@ -123,6 +123,8 @@ pub enum Outcome {
     Declined(Duration),
     /// The handler was stopped for this reason. The attempt counts, but is no failure.
     Interrupted(Arc<str>),
+    /// A request has cancelled the call. The attempt does not count.
+    CancelledOnRequest,
     /// The process that ran the handler has died with this error.
     Crashed(Arc<str>),
     /// The application did not start on the messages.

@@ -37,14 +37,18 @@ pub enum Notice {
     /// The shard is not read because this many messages are parked.
     ParkedLimit(usize),
     Skipped(EntryId),
-    /// A key's backlog is being skipped, from this message on.
+    /// A key's backlog is being skipped, from this message on. A request that cancels has no such notice.
     SkippingBacklog(Arc<Entry>),
     /// The session has stopped skipping a key's backlog, because the request or the session has ended.
     SkippedBacklog {
         key: Vec<u8>,
         dead_lettered: usize,
         discarded: usize,
+        /// Whether all of the requests were to cancel, which applications do routinely.
+        is_routine: bool,
     },
+    /// A request has cancelled the call that begins with this message.
+    CallCancelled(Arc<Entry>),
     /// Handled messages whose acknowledgement did not reach Redis in time.
     Unacknowledged {
         messages: usize,

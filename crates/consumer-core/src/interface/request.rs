@@ -207,6 +207,10 @@ impl Request {
             }
             // The script is harmless however late it arrives.
             Request::UpdateRecord(_) => return None,
+            // A former owner only looks for requests to cancel its retained calls.
+            Request::ReadRequests { ended } if ended.is_empty() && lease.has_released_retained() => {
+                return None;
+            }
             _ => lease.shard_expiry(member_expiry),
         };
         Some(deadline)

@@ -50,6 +50,8 @@ pub struct Settings {
     /// memory, and usually a thread or a connection.
     pub max_overdue: usize,
     pub handler_timeout: Duration,
+    /// False if a handler cannot hear of a cancellation, so that its success has to count.
+    pub cancels_on_request: bool,
     pub retry_delay: Duration,
     pub max_retry_delay: Duration,
     pub retry_for: Option<Duration>,
@@ -77,6 +79,7 @@ impl Default for Settings {
             max_buffer_bytes: 64 << 20,
             max_overdue: 1_000,
             handler_timeout: Duration::from_secs(300),
+            cancels_on_request: true,
             retry_delay: Duration::from_millis(250),
             max_retry_delay: Duration::from_secs(30),
             retry_for: None,

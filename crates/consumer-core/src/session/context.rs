@@ -45,6 +45,8 @@ pub(crate) struct SessionState {
     lease: Lease,
     /// Whether the driver's copy of the lease is out of date.
     pub(super) has_lease_changed: bool,
+    /// Whether it has read requests to cancel, which the running calls have yet to follow.
+    pub(super) has_read_cancels: bool,
     pub(super) fence: Fence,
     pub(super) requests: Vec<InFlight>,
     /// The earliest time for which a task has asked to be advanced.
@@ -78,6 +80,7 @@ impl SessionState {
             index,
             lease,
             has_lease_changed: false,
+            has_read_cancels: false,
             fence,
             requests: Vec::new(),
             wake_at: None,

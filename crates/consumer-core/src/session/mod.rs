@@ -317,7 +317,7 @@ impl Session {
 
     /// Lets every task start what is due. `may_start` says that no earlier session of the shard is active.
     ///
-    /// Returns whether the lease has changed, which the running calls have to follow.
+    /// Returns whether the running calls have to follow a change of the lease, or a request to cancel.
     fn advance(&mut self, step: &mut Step<'_>, may_start: bool) -> bool {
         let tasks = &mut self.tasks;
         let context = &mut Context::new(step, &mut self.state);
@@ -341,7 +341,7 @@ impl Session {
         }
         tasks.advance_stage(context);
         follow_suspect_turns(context);
-        has_lease_changed
+        std::mem::take(&mut context.session.has_read_cancels) || has_lease_changed
     }
 }
 
@@ -438,6 +438,8 @@ impl Tasks {
         if end.is_some() {
             self.handoff = None;
             context.actions.push(Action::HandoffEnded);
+        } else {
+            self.reporter.advance_in_handoff(context);
         }
     }
 

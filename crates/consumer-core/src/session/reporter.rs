@@ -63,11 +63,9 @@ enum State {
 impl Reporter {
     /// Starts a round if one is due.
     pub(super) fn advance(&mut self, context: &mut Context<'_>, reader: &Reader, skipper: &Skipper) {
-        if !matches!(self.state, State::Idle) || !context.has_reached(context.session.report_at) {
+        if !self.begin_round(context) {
             return;
         }
-        context.session.report_at = context.now + INTERVAL;
-        context.wake_at(context.session.report_at);
         refresh_index(context);
         if !reader.has_taken_over()
             || self.is_idle(context, reader)
@@ -82,6 +80,24 @@ impl Reporter {
         }
         context.send(Task::Reporter, Request::CountPending);
         self.state = State::Counting;
+    }
+
+    /// Like [`Self::advance`], for a former owner. It only reads the requests, which can cancel its retained calls.
+    pub(super) fn advance_in_handoff(&mut self, context: &mut Context<'_>) {
+        if self.begin_round(context) {
+            context.send(Task::Reporter, Request::ReadRequests { ended: Vec::new() });
+            self.state = State::ReadingRequests;
+        }
+    }
+
+    /// Returns whether a round is due, and if so schedules the next one.
+    fn begin_round(&self, context: &mut Context<'_>) -> bool {
+        if !matches!(self.state, State::Idle) || !context.has_reached(context.session.report_at) {
+            return false;
+        }
+        context.session.report_at = context.now + INTERVAL;
+        context.wake_at(context.session.report_at);
+        true
     }
 
     /// Returns whether the shard has nothing to report, and Redis says so.

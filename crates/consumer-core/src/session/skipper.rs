@@ -47,6 +47,8 @@ struct BacklogProgress {
     last_id: EntryId,
     dead_lettered: usize,
     discarded: usize,
+    /// Whether one of their requests did not cancel.
+    has_plain_skip: bool,
 }
 
 /// How fast one kind of skip may go on. A full Redis that refuses one kind must not stop the others.
@@ -258,10 +260,10 @@ impl Skipper {
             return entries.iter().for_each(|entry| context.report(Notice::Skipped(entry.position)));
         };
         let Some(last) = entries.last() else { return };
-        if !self.progress.contains_key(&request.key) {
+        let progress = self.progress.entry(request.key.clone()).or_default();
+        if !request.cancels_call && !std::mem::replace(&mut progress.has_plain_skip, true) {
             context.report(Notice::SkippingBacklog(Arc::clone(&entries[0])));
         }
-        let progress = self.progress.entry(request.key.clone()).or_default();
         progress.last_id = last.position;
         match request.disposal {
             Disposal::DeadLetter { .. } => progress.dead_lettered += entries.len(),
@@ -278,10 +280,15 @@ impl Skipper {
     /// Logs and forgets what it has done for requests that have ended, given the `requests` that remain.
     pub(super) fn forget_ended(&mut self, context: &mut Context<'_>, requests: &[KeyRequest]) {
         let keys: BTreeSet<&Vec<u8>> = backlog_requests(requests).map(|request| &request.key).collect();
-        self.progress.retain(|key, &mut BacklogProgress { dead_lettered, discarded, .. }| {
+        self.progress.retain(|key, &mut BacklogProgress { dead_lettered, discarded, has_plain_skip, .. }| {
             let remains = keys.contains(key);
             if !remains {
-                context.report(Notice::SkippedBacklog { key: key.clone(), dead_lettered, discarded });
+                context.report(Notice::SkippedBacklog {
+                    key: key.clone(),
+                    dead_lettered,
+                    discarded,
+                    is_routine: !has_plain_skip,
+                });
             }
             remains
         });
@@ -301,6 +308,7 @@ pub(super) fn apply_skips(context: &mut Context<'_>, requests: &[KeyRequest]) {
         shard.buffer.set_skip_requests(message_requests(requests).collect(), now);
         shard.buffer.set_backlog_requests(backlog_requests(requests), now);
     });
+    context.session.has_read_cancels |= backlog_requests(requests).any(|request| request.cancels_call);
 }
 
 /// Returns each message that is skipped singly, with its requester.

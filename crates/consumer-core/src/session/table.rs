@@ -146,14 +146,14 @@ impl Sessions {
         self.timers.first().map(|(due, _)| *due)
     }
 
-    /// Advances a session, if it still exists. Returns whether its lease has changed.
+    /// Advances a session, if it still exists. Returns whether the calls have to be reviewed.
     pub(crate) fn advance(&mut self, step: &mut Step<'_>, id: SessionId) -> bool {
         let Some(session) = self.get(id) else { return false };
         let index = session.state.index;
         let may_start = session.tasks.stage == SessionStage::Waiting
             && !self.has_active_predecessor(step.consumer, index, id);
         let Some(Entry { session, timer }) = &mut self.entries[id.shard.0] else { return false };
-        let has_lease_changed = session.advance(step, may_start);
+        let must_review_calls = session.advance(step, may_start);
         if let Some(due) = session.state.wake_at.take().filter(|due| timer.is_none_or(|timer| *due < timer)) {
             if let Some(later) = timer.replace(due) {
                 self.timers.remove(&(later, id));
@@ -169,7 +169,7 @@ impl Sessions {
             };
             self.of_shard(index).filter(is_waiting).for_each(|waiting| step.consumer.touch(waiting));
         }
-        has_lease_changed
+        must_review_calls
     }
 
     fn has_active_predecessor(&self, consumer: &Shared, index: u32, id: SessionId) -> bool {

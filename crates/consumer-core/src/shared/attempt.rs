@@ -190,6 +190,11 @@ impl Attempt {
                 self.succeed(scheduler)
             }
             Outcome::Released => Next::Settle(IMMEDIATELY),
+            // The skipper takes the messages that the request covers from their queue.
+            Outcome::CancelledOnRequest => {
+                count_as(HandlerOutcome::Cancelled);
+                Next::Settle(IMMEDIATELY)
+            }
             Outcome::Declined(delay) => {
                 count_as(HandlerOutcome::Cancelled);
                 report(self.put_back_notice("the handler declined it".into()));

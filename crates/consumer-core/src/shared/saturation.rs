@@ -83,7 +83,8 @@ impl Saturation {
         wait.wasted = wait.wasted.saturating_add(wait.part_of(call_time, now)).min(limit);
     }
 
-    fn add_progress(&mut self, call_time: Duration, now: Duration) {
+    /// Notes a call whose time was not wasted.
+    pub(crate) fn add_progress(&mut self, call_time: Duration, now: Duration) {
         let Some(wait) = &mut self.wait else { return };
         wait.wasted = wait.wasted.saturating_sub(wait.part_of(call_time, now));
         if wait.wasted.is_zero() {

@@ -3,6 +3,7 @@
 //! The stream world of `rsc-simulation` tests the core under faults.
 
 mod alarms;
+mod cancels;
 mod idle;
 mod requests;
 mod service;

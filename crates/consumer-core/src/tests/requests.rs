@@ -27,7 +27,12 @@ impl World {
     fn skip_backlog(&mut self, consumer: usize, key: &str, last: u64, disposal: Disposal) {
         self.request(
             consumer,
-            KeyRequest::SkipBacklog(BacklogRequest { key: key.into(), last_id: id(last), disposal }),
+            KeyRequest::SkipBacklog(BacklogRequest {
+                key: key.into(),
+                last_id: id(last),
+                disposal,
+                cancels_call: false,
+            }),
         );
     }
 

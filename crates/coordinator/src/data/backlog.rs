@@ -33,6 +33,7 @@ struct BacklogSkip {
     group: GroupKey,
     key: FieldText,
     disposal: Disposal,
+    cancels_call: bool,
 }
 
 /// The ID in each shard up to which the key's messages are skipped.
@@ -53,6 +54,7 @@ impl DataOperations {
             error: None,
             only: None,
             discard,
+            cancel,
             last_ids,
             requested_by,
             reason,
@@ -69,7 +71,8 @@ impl DataOperations {
         }
         let requester = requested_by.chars().take(MAX_REQUESTER_CHARS).collect();
         let disposal = if discard { Disposal::Discard } else { Disposal::DeadLetter { requester } };
-        let skip = BacklogSkip { data: Arc::clone(self), group: group.clone(), key, disposal };
+        let skip =
+            BacklogSkip { data: Arc::clone(self), group: group.clone(), key, disposal, cancels_call: cancel };
         let operation = async move { skip.run(last_ids.as_ref(), dry_run).await };
         self.run_request("skip", dry_run, operation).await
     }
@@ -196,7 +199,12 @@ impl BacklogSkip {
     }
 
     fn request(&self, last_id: EntryId) -> BacklogRequest {
-        BacklogRequest { key: self.key.0.clone(), last_id, disposal: self.disposal.clone() }
+        BacklogRequest {
+            key: self.key.0.clone(),
+            last_id,
+            disposal: self.disposal.clone(),
+            cancels_call: self.cancels_call,
+        }
     }
 
     async fn store(&self, last_ids: &LastIds) -> Result<()> {
@@ -214,6 +222,8 @@ impl BacklogSkip {
     }
 
     /// Waits a few seconds for the shards that have an owner. Returns the shards whose request has not ended.
+    ///
+    /// A request that cancels only looks once, because a user is waiting for its response.
     async fn wait_for_owners(&self, group: &Group, last_ids: &LastIds) -> Result<Vec<u32>> {
         let owners = group.owners();
         let deadline = Instant::now() + MAX_WAIT;
@@ -225,7 +235,7 @@ impl BacklogSkip {
         loop {
             unfinished = for_each_shard(&self.data, unfinished, check).await?.into_iter().flatten().collect();
             let is_in_progress = unfinished.iter().any(|shard| owners.contains_key(shard));
-            if !is_in_progress || self.data.must_stop(deadline) {
+            if !is_in_progress || self.cancels_call || self.data.must_stop(deadline) {
                 return Ok(unfinished);
             }
             tokio::time::sleep(POLL_INTERVAL).await;

@@ -50,6 +50,9 @@ impl Scope {
         if request.discard {
             return Err(CoordinatorError::invalid("discard requires backlog"));
         }
+        if request.cancel {
+            return Err(CoordinatorError::invalid("cancel requires backlog"));
+        }
         if request.last_ids.is_some() {
             return Err(CoordinatorError::invalid("lastIds requires backlog"));
         }

@@ -133,7 +133,7 @@ impl Handler {
             outcome = &mut call.ended => return result_of(outcome),
             reason = call_control.cancelled() => reason,
         };
-        if self.abort(&mut call, &reason).await {
+        if self.abort(&mut call, &reason, &call_control).await {
             call_control.confirm_cancellation();
         }
         result_of(call.ended.await)
@@ -143,8 +143,13 @@ impl Handler {
     ///
     /// It waits for as long as the event loop is blocked. Otherwise a key would move on although its
     /// handler has not even been asked to stop, and further messages would time out without a call.
-    async fn abort(&self, call: &mut Call, reason: &Interrupted) -> bool {
+    async fn abort(&self, call: &mut Call, reason: &Interrupted, control: &CallControl) -> bool {
         self.parent.abort(call, reason);
+        // A request is no sign of trouble, so the event loop may stay busy for as long as without one.
+        tokio::select! {
+            aborted = &mut call.aborted => return aborted.is_ok(),
+            () = control.overdue() => {}
+        }
         if let Ok(aborted) = timeout(BLOCKED_AFTER, &mut call.aborted).await {
             return aborted.is_ok();
         }

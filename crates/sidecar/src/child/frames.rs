@@ -97,7 +97,7 @@ pub(super) enum Event<'a> {
     /// Aborts a call's signal. Unless the call has ended, [`Request::Aborted`] answers.
     Abort {
         call: u64,
-        is_timeout: bool,
+        cause: &'static str,
         reason: String,
     },
 }

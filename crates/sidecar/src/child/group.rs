@@ -15,7 +15,7 @@ use super::frames::Delivery;
 pub(super) enum Operation {
     Status,
     Retry,
-    Skip { backlog: bool, discard: bool, reason: String },
+    Skip { backlog: bool, discard: bool, cancel: bool, reason: String },
     DeadLetters { limit: usize },
     Redrive,
 }
@@ -29,8 +29,8 @@ impl Operation {
                 let retried = group.retry(key).await?;
                 json!({ "count": retried.count, "warnings": retried.warnings })
             }
-            Operation::Skip { backlog, discard, reason } => {
-                let skipped = group.skip(key, SkipOptions { backlog, discard, reason }).await?;
+            Operation::Skip { backlog, discard, cancel, reason } => {
+                let skipped = group.skip(key, SkipOptions { backlog, discard, cancel, reason }).await?;
                 json!({
                     "count": skipped.count,
                     "isLowerBound": skipped.is_lower_bound,

@@ -73,8 +73,12 @@ impl Parent {
     }
 
     pub(super) fn abort(&self, call: &Call, reason: &Interrupted) {
-        let is_timeout = matches!(reason, Interrupted::TimedOut(_));
-        self.send(&Event::Abort { call: call.id, is_timeout, reason: reason.to_string() });
+        let cause = match reason {
+            Interrupted::TimedOut(_) => "timeout",
+            Interrupted::Requested => "request",
+            _ => "lease",
+        };
+        self.send(&Event::Abort { call: call.id, cause, reason: reason.to_string() });
     }
 
     pub(super) fn confirm_abort(&self, id: u64) {

@@ -168,7 +168,8 @@ impl Route {
                 route.handle(&message, &control, log).await
             }
         };
-        let consumer = builder.start_unstoppable(handler).await.map_err(start_error)?;
+        let consumer =
+            builder.without_cancel_requests().start_unstoppable(handler).await.map_err(start_error)?;
         *self.consumer.lock() = Some(consumer.clone());
         tokio::select! {
             never = self.application.suspend_while_unavailable(&consumer) => Ok(never),

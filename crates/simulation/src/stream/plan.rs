@@ -92,6 +92,9 @@ const CONSUMER_MUTANTS: &[ConsumerMutant] = &[
     ConsumerMutant::OverdueKeyFreed,
     ConsumerMutant::SkipsLaterMessages,
     ConsumerMutant::SkipsRunningMessage,
+    ConsumerMutant::CancelsOtherKeys,
+    ConsumerMutant::CancelledSuccessCounts,
+    ConsumerMutant::CancelIgnored,
     ConsumerMutant::UnlistedKeysNotReported,
 ];
 

@@ -77,6 +77,8 @@ pub struct Counters {
     pub skipped: u64,
     /// Those of them whose message an operator has asked to skip.
     pub skipped_singly: u64,
+    /// Calls that were cancelled on request.
+    pub cancelled_calls: u64,
     /// Acknowledged messages that a request to discard a backlog covers.
     pub discarded: u64,
 }
@@ -115,6 +117,7 @@ impl Counters {
         self.dead_letters += other.dead_letters;
         self.skipped += other.skipped;
         self.skipped_singly += other.skipped_singly;
+        self.cancelled_calls += other.cancelled_calls;
         self.discarded += other.discarded;
     }
 }

@@ -125,6 +125,7 @@ fn unseen_consumer_events(sum: &Counters) -> Vec<&'static str> {
         ("crashes caused by a message", sum.poison_crashes),
         ("dead letters", sum.dead_letters),
         ("skipped messages", sum.skipped_singly),
+        ("cancelled calls", sum.cancelled_calls),
         ("skipped backlogs", sum.skipped),
         ("discarded backlogs", sum.discarded),
     ];

@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use super::consumers::Consumers;
 use super::deployment::Deployment;
-use super::history::Outcome;
+use super::history::{NO_OUTCOME, Outcome};
 use super::key_history::{GroupHistory, Violation, ViolationKind};
 use super::link::Link;
 use super::publisher::{Published, Status};
@@ -152,7 +152,12 @@ impl Group {
         for process in self.consumers.end().await {
             history.sessions.extend(process.sessions);
             let violation = |details| Violation { kind: ViolationKind::InvalidLog, details };
-            history.violations.extend(process.log_errors.into_iter().map(violation));
+            // A call that went on beside the next one would log its outcome, which is another error.
+            let is_cancel =
+                |error: &String| self.on_failure == OnFailure::DeadLetter && error.starts_with(NO_OUTCOME);
+            let (cancels, errors): (Vec<_>, Vec<_>) = process.log_errors.into_iter().partition(is_cancel);
+            println!("{} went on after {} cancelled calls", process.name, cancels.len());
+            history.violations.extend(errors.into_iter().map(violation));
         }
         history
     }

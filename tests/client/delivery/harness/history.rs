@@ -10,6 +10,8 @@ use serde::Deserialize;
 
 /// The highest `--concurrency` that the tests use.
 pub(crate) const MAX_CONCURRENCY: usize = 8;
+/// The error for a call that follows one without an outcome. Only a cancellation on request explains that.
+pub(super) const NO_OUTCOME: &str = "the key's previous call has no outcome";
 
 /// A stream entry ID: milliseconds and sequence number.
 pub(crate) type Id = (u64, u64);
@@ -49,7 +51,7 @@ struct Line<'a> {
 /// The outcome of a handler call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
-    /// No outcome was logged, because the process was killed or lost the shard.
+    /// No outcome was logged, because the process was killed or lost the shard, or the call was cancelled.
     Open,
     Handled,
     Failed,
@@ -254,10 +256,7 @@ impl ParsedLog {
                 if line.event == Event::Delivered {
                     session.delivered_us.pop_front();
                     session.delivered_us.push_back(line.at_us);
-                    if session.running.contains_key(&key) {
-                        return Err("another message with this key is running");
-                    }
-                    session.running.insert(key, session.calls.len());
+                    let previous = session.running.insert(key, session.calls.len());
                     let deliveries = u8::try_from(line.deliveries.unwrap_or(0)).unwrap_or(u8::MAX);
                     let (outcome, started_us, duration_us) = (Outcome::Open, line.at_us, 0);
                     session.calls.push(HandlerCall {
@@ -272,7 +271,7 @@ impl ParsedLog {
                         started_us,
                         duration_us,
                     });
-                    return Ok(());
+                    return if previous.is_none() { Ok(()) } else { Err(NO_OUTCOME) };
                 }
                 let last = &mut session.calls[session.running.remove(&key).ok_or("never delivered")?];
                 if last.sequence != sequence {

@@ -91,7 +91,8 @@ fn affected_messages(entry: &AuditEntry) -> Option<String> {
         let action = if requested["discard"] == true { "discard" } else { "dead-letter" };
         let is_uncounted = entry.after.as_ref().is_some_and(|backlog| backlog["isLowerBound"] == true);
         let size = if is_uncounted { " (its size is unknown, and can be large)" } else { "" };
-        return Some(format!(": {action} the backlog of a key{size}"));
+        let cancel = if requested["cancel"] == true { ", and cancel its call" } else { "" };
+        return Some(format!(": {action} the backlog of a key{size}{cancel}"));
     }
     let count = pluralize(entry.after.as_ref()?["count"].as_u64()?, "message");
     Some(match serde_json::from_value::<Vec<String>>(requested["selectedBy"].clone()) {

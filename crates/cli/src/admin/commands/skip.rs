@@ -28,7 +28,8 @@ use crate::admin::output::shell::shell_command;
 /// that attempt succeeds. Other groups are not affected.
 ///
 /// With --key and --backlog, the consumers dead-letter all of the key's unfinished messages, in order.
-/// Messages that are published afterwards are handled as usual.
+/// Messages that are published afterwards are handled as usual. With --cancel, the key's running handler
+/// is cancelled, and its messages are skipped whatever it returns.
 #[derive(Args, Clone, Debug)]
 #[command(group = ArgGroup::new("messages").args(["id", "key", "key_base64", "error"]).required(true).multiple(true))]
 pub struct SkipArguments {
@@ -48,6 +49,9 @@ pub struct SkipArguments {
     /// Keep no dead letters of the backlog; needs --reason
     #[arg(long, requires = "backlog", conflicts_with_all = ["shard", "id", "error"])]
     discard: bool,
+    /// Cancel the key's running handler, instead of letting it finish
+    #[arg(long, requires = "backlog", conflicts_with_all = ["shard", "id", "error"])]
+    cancel: bool,
     #[command(flatten)]
     change: ChangeArguments,
     #[command(flatten)]
@@ -55,7 +59,7 @@ pub struct SkipArguments {
 }
 
 pub(crate) async fn skip(client: &Client, screen: &Screen, arguments: &SkipArguments) -> CommandResult {
-    let SkipArguments { group, shard, id, selection, backlog, discard, change, .. } = arguments;
+    let SkipArguments { group, shard, id, selection, backlog, discard, cancel, change, .. } = arguments;
     let path = ["streams", &group.stream, "groups", &group.group, "skip"];
     let selection = selection.selection();
     if *discard {
@@ -68,9 +72,10 @@ pub(crate) async fn skip(client: &Client, screen: &Screen, arguments: &SkipArgum
         "error": selection.error,
         "backlog": backlog,
         "discard": discard,
+        "cancel": cancel,
     });
     let describe = |response: SkipResponse| match (&response.backlog, response.messages.as_slice()) {
-        (Some(backlog), _) => describe_backlog(&response, backlog, *discard),
+        (Some(backlog), _) => describe_backlog(&response, backlog, arguments),
         (None, []) => Outcome {
             is_empty: true,
             ..Outcome::line("no blocked message matches; see rsc pending, or use --shard and --id".to_owned())
@@ -81,22 +86,25 @@ pub(crate) async fn skip(client: &Client, screen: &Screen, arguments: &SkipArgum
     Mutation { method: Method::POST, path: &path, body }.run(client, screen, change, describe).await
 }
 
-fn describe_backlog(response: &SkipResponse, backlog: &SkippedBacklog, is_discard: bool) -> Outcome {
+fn describe_backlog(response: &SkipResponse, backlog: &SkippedBacklog, arguments: &SkipArguments) -> Outcome {
     let verb = match (response.dry_run, backlog.is_finished) {
         (true, _) => "would be",
         (false, true) => "was",
         (false, false) => "is being",
     };
-    let result = if is_discard {
+    let result = if arguments.discard {
         "discarded without copies".to_owned()
     } else {
         format!("dead-lettered to {}", response.dead_letter_key)
     };
     let mut lines = vec![format!("the key's backlog {verb} {result}")];
-    lines.push(match backlog.waiting {
-        Some(waiting) => format!("- {}{}", at_least(backlog.is_lower_bound), pluralize(waiting, "message")),
-        None => "- the number of its messages is unknown, and can be large".to_owned(),
-    });
+    // Without a number, the response has a warning.
+    if let Some(waiting) = backlog.waiting {
+        lines.push(format!("- {}{}", at_least(backlog.is_lower_bound), pluralize(waiting, "message")));
+    }
+    if arguments.cancel && !backlog.is_finished {
+        lines.push(format!("- a running handler {verb} cancelled, unless its call has other keys too, or is a request of the HTTP sidecar"));
+    }
     if !backlog.shards_without_owner.is_empty() {
         let shards: ShardSet = backlog.shards_without_owner.iter().copied().collect();
         lines.push(format!("- the request waits for an owner in {}", shards.describe()));

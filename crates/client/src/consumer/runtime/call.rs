@@ -4,7 +4,7 @@
 //! calls"). A binding only passes the cancellation on to its handler, and reports when the call ends.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 use rsc_consumer_core::{BatchLimits, CallId, CallKind, Cancellation, Event, Outcome};
@@ -30,7 +30,8 @@ pub struct CallControl(Arc<Signal>);
 struct Signal {
     driver: Weak<Driver>,
     call: CallId,
-    cancellation: OnceLock<Cancellation>,
+    /// The latest reason. Only [`Cancellation::Requested`] can be followed by another.
+    cancellation: Mutex<Option<Cancellation>>,
     /// Whether the cancellation is confirmed, possibly in advance.
     is_confirmed: Mutex<bool>,
     is_replaced: AtomicBool,
@@ -81,7 +82,7 @@ impl CallControl {
         CallControl(Arc::new(Signal {
             driver: Arc::downgrade(driver),
             call,
-            cancellation: OnceLock::new(),
+            cancellation: Mutex::new(None),
             is_confirmed: Mutex::new(false),
             is_replaced: AtomicBool::new(false),
             changed: Notify::new(),
@@ -89,7 +90,7 @@ impl CallControl {
     }
 
     pub(super) fn cancel(&self, reason: Cancellation) {
-        self.0.cancellation.get_or_init(|| reason);
+        *self.0.cancellation.lock() = Some(reason);
         self.0.changed.notify_waiters();
     }
 
@@ -101,12 +102,18 @@ impl CallControl {
     /// Returns why the call is cancelled, if it is.
     #[must_use]
     pub fn cancellation(&self) -> Option<Interrupted> {
-        self.0.cancellation.get().map(|reason| Interrupted::from(*reason))
+        self.0.cancellation.lock().map(Interrupted::from)
     }
 
     /// Waits until the call is cancelled, and returns why.
     pub async fn cancelled(&self) -> Interrupted {
         self.wait_for(Self::cancellation).await
+    }
+
+    /// Waits until the call is cancelled because of its timeout or its lease, and not only on request.
+    pub async fn overdue(&self) {
+        let is_overdue = |reason: &Interrupted| !matches!(reason, Interrupted::Requested);
+        self.wait_for(|control| control.cancellation().filter(is_overdue)).await;
     }
 
     /// Reports that the handler has been asked to stop.
@@ -125,7 +132,7 @@ impl CallControl {
     /// Returns whether the call is cancelled, and that is [confirmed](Self::confirm_cancellation).
     #[must_use]
     pub fn is_asked_to_stop(&self) -> bool {
-        *self.0.is_confirmed.lock() && self.0.cancellation.get().is_some()
+        *self.0.is_confirmed.lock() && self.0.cancellation.lock().is_some()
     }
 
     /// Returns whether another handler has to take this one's place, because it has not stopped.

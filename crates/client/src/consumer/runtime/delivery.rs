@@ -102,6 +102,7 @@ pub(super) fn outcome_of(result: Result<(), BoxError>) -> Outcome {
     let text = error_chain(&error).into();
     let kind = match error.downcast_ref::<Interrupted>() {
         Some(Interrupted::Cancelled | Interrupted::Detached) => return Outcome::Interrupted(text),
+        Some(Interrupted::Requested) => return Outcome::CancelledOnRequest,
         Some(Interrupted::Crashed(_)) => return Outcome::Crashed(text),
         Some(Interrupted::Panicked(_)) => FailureKind::Panic,
         Some(Interrupted::TimedOut(_)) => FailureKind::Timeout,

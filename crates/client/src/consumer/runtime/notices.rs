@@ -55,9 +55,17 @@ fn log_notice(context: &Context, shard: &str, notice: Notice) {
             let key = printable_key(&entry);
             log!(warn, group, shard, key, first_id = %entry.id, "skipping a key's backlog on request");
         }
-        Notice::SkippedBacklog { key, dead_lettered, discarded } => {
+        Notice::SkippedBacklog { key, dead_lettered, discarded, is_routine } => {
             let key = key_text(&key);
-            log!(warn, group, shard, key, dead_lettered, discarded, "skipped a key's backlog on request");
+            if is_routine {
+                log!(info, group, shard, key, dead_lettered, discarded, "skipped a key's backlog on request");
+            } else {
+                log!(warn, group, shard, key, dead_lettered, discarded, "skipped a key's backlog on request");
+            }
+        }
+        Notice::CallCancelled(entry) => {
+            let key = printable_key(&entry);
+            log!(info, group, shard, key, id = %entry.id, "cancelling a handler on request");
         }
         Notice::Unacknowledged { messages, reason } => {
             metrics.unacknowledged(messages);

@@ -67,6 +67,13 @@ impl Buffer {
             || self.gate.is_retained(key_hash(&request.key))
     }
 
+    /// Returns whether any request that covers a message asks to cancel its call.
+    pub(crate) fn is_cancel_requested(&self, entry: &Entry) -> bool {
+        let Some(key) = entry.key() else { return false };
+        let mut requests = self.gate.backlog_requests_of(key).iter();
+        requests.any(|request| request.cancels_call && request.covers(entry.position, Some(key)))
+    }
+
     /// Has the search find a new message, if a request covers it.
     pub(super) fn note_if_in_backlog(&mut self, entry: &Entry) {
         if let Some(request) = self.gate.backlog_request(entry) {

@@ -84,7 +84,7 @@ fn unread_backlog_is_skipped_while_every_handler_is_busy() {
         let mut service = Service::start(options, messages);
         service.run_for(SECOND);
         let last_id = EntryId { milliseconds: 0, sequence: MESSAGES as u64 };
-        let request = BacklogRequest { key: key_text(100).into(), last_id, disposal };
+        let request = BacklogRequest { key: key_text(100).into(), last_id, disposal, cancels_call: false };
         service.shards[0].requests.push(KeyRequest::SkipBacklog(request));
         service.run_until(|service| service.shards[0].requests.is_empty());
         assert!(service.now < 5 * SECOND, "{order:?} with {max_buffer_bytes}: {:?}", service.now);
@@ -105,7 +105,8 @@ fn backlog_is_skipped_while_the_calls_of_another_shard_have_all_memory() {
     let mut service = Service::start(options, [Message::healthy(0, 20 * SECOND), unread]);
     service.run_for(5 * SECOND);
     let last_id = EntryId { milliseconds: 1_000, sequence: 2 };
-    let request = BacklogRequest { key: key_text(1).into(), last_id, disposal: Disposal::Discard };
+    let request =
+        BacklogRequest { key: key_text(1).into(), last_id, disposal: Disposal::Discard, cancels_call: false };
     service.shards[1].requests.push(KeyRequest::SkipBacklog(request));
     service.run_for(3 * SECOND);
     assert!(service.is_finished(1));

@@ -1,6 +1,6 @@
 //! Passes events to a consumer's core, and executes its actions.
 
-use rsc_consumer_core::{Action, CallId, ConsumerId, Delivered, Event, Notice};
+use rsc_consumer_core::{Action, CallId, Cancellation, ConsumerId, Delivered, Event, Notice};
 
 use super::connection::Awaited;
 use super::membership::Command;
@@ -81,6 +81,12 @@ impl StreamWorld {
             Action::Prepared(call) => self.schedule_for(consumer, 0, ConsumerEvent::Prepared(call)),
             Action::WakeHandler => self.wake_worker(consumer),
             Action::Cancel(call, reason) => {
+                if let Some(call) = state.calls.get_mut(&call) {
+                    call.first_cancellation.get_or_insert(reason);
+                }
+                if reason == Cancellation::Requested {
+                    self.check_cancel_has_cause(consumer, call);
+                }
                 self.schedule_for(consumer, 0, ConsumerEvent::Cancelled(call, reason))
             }
             Action::ReplaceHandler(call) => self.replace_worker(consumer, call),

@@ -235,7 +235,12 @@ impl StreamWorld {
             }),
             _ => {}
         }
+        let requests = match &answer {
+            Ok(Reply::Requests(requests)) => requests.clone(),
+            _ => Vec::new(),
+        };
         self.tell_core(consumer, Event::Answered(id, answer));
+        self.check_cancels_followed(consumer, id.session, &requests);
     }
 }
 

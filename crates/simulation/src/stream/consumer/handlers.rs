@@ -17,6 +17,8 @@ const MAX_HANG_LEASES: i64 = 4;
 pub(crate) const MAX_CALL_LEASES: i64 = MAX_JOB_LEASES + MAX_HANG_LEASES;
 /// With a limit on retries, each message whose ID is a multiple of this fails while faults last.
 const BAD_MESSAGE_INTERVAL: u64 = 29;
+/// A shorter call would rarely hear of a request to cancel it.
+const CANCELLABLE_CALL_MS: i64 = 500;
 
 /// The workers of a consumer that have no call.
 #[derive(Debug, Default)]
@@ -34,7 +36,8 @@ pub(crate) struct Call {
     pub(crate) messages: Vec<CallMessage>,
     /// The time on the process's clock at which it has run for `handler_timeout`, even if it is pulled.
     pub(crate) times_out_at: Duration,
-    /// Whether the handler has been asked to stop, and ignores that.
+    pub(crate) first_cancellation: Option<Cancellation>,
+    /// Whether the handler has been asked to stop because of its timeout or lease, and ignores that.
     pub(crate) is_overdue: bool,
     /// Whether another worker has taken its place.
     is_replaced: bool,
@@ -132,10 +135,15 @@ impl StreamWorld {
         self.log(|world| format!("consumer {consumer} starts {} for {duration}", world.describe(&messages)));
         self.observe_start(consumer, &messages);
         let times_out_at = self.local_time(consumer) + self.consumers[consumer].options.core.handler_timeout;
-        self.consumers[consumer]
-            .calls
-            .insert(id, Call { messages, times_out_at, is_overdue: false, is_replaced: false });
+        self.consumers[consumer].calls.insert(
+            id,
+            Call { messages, times_out_at, first_cancellation: None, is_overdue: false, is_replaced: false },
+        );
         self.schedule_for(consumer, duration, ConsumerEvent::CallEnds(id));
+        if self.faults_enabled && duration > CANCELLABLE_CALL_MS && self.rng.chance(0.1) {
+            let delay = self.rng.between(0, duration);
+            self.schedule_for(consumer, delay, ConsumerEvent::CancelRequested(id));
+        }
         // Move shards beside long calls, unless lost metadata would soon keep leases from protecting them.
         let is_long = self.plan.has_long_jobs() && duration > self.params.timing.lease;
         if is_long && !self.params.loses_writes && self.rng.chance(0.3) {
@@ -169,6 +177,11 @@ impl StreamWorld {
         self.log(|world| format!("consumer {consumer} cancels {}: {reason}", world.describe(&messages)));
         if self.consumers[consumer].options.handler == HandlerKind::Stoppable {
             self.end_call(consumer, id, |_, _| reason.into());
+        } else if reason == Cancellation::Requested {
+            // The handler either returns early, or ignores the signal.
+            if self.rng.chance(0.5) {
+                self.end_call(consumer, id, Self::random_outcome);
+            }
         } else {
             self.observe_outcome(consumer, &messages, &reason.into());
             self.consumers[consumer].calls.entry(id).and_modify(|call| call.is_overdue = true);
@@ -204,8 +217,8 @@ impl StreamWorld {
         for messages in call.messages.chunks(if is_pulled { 1 } else { call.messages.len() }) {
             let outcome = outcome_of(self, messages);
             self.log(|world| format!("consumer {consumer} ends {}: {outcome:?}", world.describe(messages)));
-            // The outcome of an overdue call counts for nothing, because its handler was asked to stop.
-            if !call.is_overdue {
+            // The outcome of a handler that was asked to stop counts for nothing.
+            if !call.is_overdue && call.first_cancellation != Some(Cancellation::Requested) {
                 self.observe_outcome(consumer, messages, &outcome);
             }
             let tickets: Vec<Ticket> = messages.iter().map(|message| message.ticket).collect();

@@ -105,6 +105,8 @@ pub(crate) enum ConsumerEvent {
     Prepared(CallId),
     Cancelled(CallId, Cancellation),
     CallEnds(CallId),
+    /// The application asks to cancel the key of this call.
+    CancelRequested(CallId),
 
     /// Another member starts, and may replace this one.
     Deploy,
@@ -167,6 +169,7 @@ impl StreamWorld {
             ConsumerEvent::WorkerAsks { has_waited } => self.ask_for_messages(consumer, has_waited),
             ConsumerEvent::Prepared(call) => self.on_prepared(consumer, call),
             ConsumerEvent::Cancelled(call, reason) => self.on_cancelled(consumer, call, reason),
+            ConsumerEvent::CancelRequested(call) => self.request_cancel(consumer, call),
             ConsumerEvent::CallEnds(call) => self.finish_call(consumer, call),
 
             ConsumerEvent::Deploy => self.deploy(consumer),

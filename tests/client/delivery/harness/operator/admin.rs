@@ -90,6 +90,11 @@ impl Admin {
         self.change(Method::POST, &format!("/groups/{group}/skip"), body, &NOT_FOLLOWED).await;
     }
 
+    pub(super) async fn cancel(&self, group: &str, key: &str) {
+        let body = json!({"key": key, "backlog": true, "cancel": true});
+        self.change(Method::POST, &format!("/groups/{group}/skip"), body, &NOT_FOLLOWED).await;
+    }
+
     /// Redrives the dead letters of all groups.
     pub(super) async fn redrive(&self, groups: &[Group]) {
         for group in groups.iter().filter(|group| group.on_failure == OnFailure::DeadLetter) {

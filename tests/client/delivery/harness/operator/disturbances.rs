@@ -26,6 +26,8 @@ const MAX_ASSIGN_TIME: Duration = Duration::from_secs(1);
 const HOLD_MS: u64 = 60_000;
 /// How long a fault waits for a shard to move. It does not if it was removed in the meantime.
 const MAX_MOVE_TIME: Duration = Duration::from_secs(5);
+/// The number of requests to cancel. Many find their key without a call.
+const CANCELS: usize = 4;
 
 pub(super) struct Disturber<'a> {
     pub(super) admin: &'a Admin,
@@ -79,6 +81,9 @@ impl Disturber<'_> {
                 self.admin.retry_all(&group.name).await;
                 let key = producers::random_key(KEYS_PER_TASK, &mut rng);
                 for group in self.groups.iter().filter(|group| group.on_failure == OnFailure::DeadLetter) {
+                    for _ in 0..CANCELS {
+                        self.admin.cancel(&group.name, &producers::random_key(KEYS_PER_TASK, &mut rng)).await;
+                    }
                     self.admin.skip_backlog(&group.name, &key).await;
                 }
             }
