@@ -132,8 +132,8 @@ async fn reports_replication_problems() {
 
     master.write_replicated(&["SET", "marker", "1"], 1);
     let report = default_tool(&master).doctor().await;
-    assert_eq!(report.problems(), [""; 0], "{report:#?}");
-    report.expect("replicas", "info", "a failover can lose acknowledged messages");
+    assert_eq!(report.problems(), ["replicas"], "{report:#?}");
+    report.expect("replicas", "warning", "a failover can lose acknowledged messages");
     master.command::<()>(&["CONFIG", "SET", "min-replicas-to-write", "1"]).await;
     default_tool(&master).doctor().await.expect("replicas", "warning", "the new master refuses writes");
     master.command::<()>(&["CONFIG", "SET", "min-replicas-to-write", "2"]).await;
@@ -299,10 +299,12 @@ async fn denied_server_queries_are_unknown() {
     let anna = user(&redis, &format!("~redis-stream:coord:* ~orders:* {PERMISSIONS}")).await;
     let report = anna.doctor().await;
     assert_eq!(report.problems(), [""; 0], "the documented permissions suffice: {report:#?}");
-    for id in ["mode", "role", "version", "eviction", "persistence", "replicas", "server-timeouts"] {
+    for id in ["mode", "role", "version", "eviction", "persistence", "replicas"] {
         report.expect(id, "unknown", "NOPERM");
         assert_eq!(report.level(id), Some("unknown"));
     }
+    report.expect("settings", "unknown", "as intended");
+    assert_eq!(report.level("server-timeouts"), None);
     report.expect("index", "unknown", "SCAN".to_lowercase().as_str());
     report.expect("acl", "ok", "user anna");
     report.expect("acl.optional", "info", "CLIENT|SETNAME, MEMORY|USAGE");

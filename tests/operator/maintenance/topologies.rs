@@ -36,7 +36,7 @@ async fn commands_cover_all_cluster_masters() {
     );
 
     let report = tool(&cluster).doctor().await;
-    assert_eq!(problems(&report), BTreeSet::new(), "{report:#?}");
+    assert_eq!(problems(&report), BTreeSet::from(["replicas"]), "{report:#?}");
     report.expect("connection", "ok", "6 servers known");
     for id in [
         "nodes", "mode", "role", "commands", "eviction", "clock", "acl", "index", "records", "mutexes",
@@ -77,7 +77,7 @@ async fn commands_cover_all_cluster_masters() {
         assert!(exists, "{group}");
     }
     let report = tool(&cluster).doctor().await;
-    assert_eq!(problems(&report), BTreeSet::from(["shard.missing"]), "streams are not backed up");
+    assert_eq!(problems(&report), BTreeSet::from(["replicas", "shard.missing"]), "streams are not backed up");
     assert_eq!(report.level("records"), Some("ok"));
     drop(cluster);
 }
@@ -96,10 +96,10 @@ async fn migrating_slot_is_unknown() {
     moving.move_key(&key);
     let report = tool(&cluster).doctor().await;
     report.expect("records", "unknown", "TRYAGAIN");
-    assert_eq!(problems(&report), BTreeSet::new(), "{report:#?}");
+    assert_eq!(problems(&report), BTreeSet::from(["replicas"]), "{report:#?}");
     moving.finish();
     let report = tool(&cluster).doctor().await;
-    assert_eq!(problems(&report), BTreeSet::new(), "{report:#?}");
+    assert_eq!(problems(&report), BTreeSet::from(["replicas"]), "{report:#?}");
     report.expect("records", "ok", "1 group");
     drop(cluster);
 }
@@ -174,7 +174,7 @@ async fn reports_problems_per_node() {
     let anna = tool(&cluster).set("redis", "username", "anna").set("redis", "password", "pw");
     let report = anna.doctor().await;
     report.expect("acl", "error", &format!("127.0.0.1:{}", port(master)));
-    assert_eq!(problems(&report), BTreeSet::from(["acl"]));
+    assert_eq!(problems(&report), BTreeSet::from(["acl", "replicas"]));
 
     cluster.command::<redis::Value>(master, &["CONFIG", "SET", "maxmemory-policy", "allkeys-lru"]);
     tool(&cluster).doctor().await.expect("eviction", "error", &port(master));
@@ -244,9 +244,9 @@ async fn commands_work_through_sentinels() {
     let group = daemon.api().create_stream("orders", 2).await;
     drop(daemon);
     let report = tool.doctor().await;
-    assert_eq!(problems(&report), BTreeSet::new(), "{report:#?}");
+    assert_eq!(problems(&report), BTreeSet::from(["replicas"]), "{report:#?}");
     report.expect("connection", "ok", "3 servers known");
-    report.expect("replicas", "info", "2 connected");
+    report.expect("replicas", "warning", "2 connected, but redis.wait-replicas is 0");
     report.expect("shards", "ok", "2 shards");
 
     // A replica's settings apply once it is promoted.

@@ -105,6 +105,7 @@ async fn check_servers(redis: &RedisContext, nodes: &[RedisNode], report: &mut R
     let roles = server::roles(redis, &servers, report).await;
     report_if_aborted("role", roles, redis, report);
     server::version(&servers, report);
+    server::settings(&servers, report);
     let commands = server::commands(redis, &servers, report).await;
     report_if_aborted("commands", commands, redis, report);
     durability::eviction(&servers, report);

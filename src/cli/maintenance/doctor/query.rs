@@ -20,8 +20,7 @@ pub(super) struct ServerInfo {
 }
 
 /// The shipped users lack `CONFIG GET` on purpose, so granting it is not the advice.
-const CONFIG_DENIED: &str =
-    "NOPERM, as intended, because CONFIG GET can reveal passwords; check this as a Redis administrator";
+const CONFIG_DENIED: &str = "CONFIG GET is denied, as intended, because it can reveal passwords";
 
 const SETTINGS: [&str; 10] = [
     "save",
@@ -60,12 +59,19 @@ impl ServerInfo {
     }
 
     /// Returns a setting, or `None` if the server does not have it.
+    ///
+    /// A check need not report an error, because the `settings` finding covers all of them.
     pub(super) fn setting(&self, name: &'static str) -> Queried<Option<&str>> {
         match self.settings.get(name) {
             Some(Ok(value)) => Ok(value.as_deref()),
             Some(Err(reason)) => Err(reason.clone()),
             None => Err(format!("{name} was not queried")),
         }
+    }
+
+    /// Returns why some of the settings could not be read, if so.
+    pub(super) fn settings_error(&self) -> Option<&str> {
+        self.settings.values().find_map(|setting| setting.as_ref().err()).map(String::as_str)
     }
 
     pub(super) fn address(&self) -> &str {

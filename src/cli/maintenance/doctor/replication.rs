@@ -85,7 +85,17 @@ fn check_wait_replicas(master: &ServerInfo, connected: u64, required: u64, repor
     }
     let consequence = match required {
         _ if connected == 0 => return,
-        0 => "a failover can lose acknowledged messages; see docs/production.md",
+        0 => {
+            return report.warning(
+                ID,
+                address,
+                format!(
+                    "{connected} connected, but redis.wait-replicas is 0: a failover can lose \
+                     acknowledged messages"
+                ),
+                "give the master two replicas, and set redis.wait-replicas to 1; see docs/production.md",
+            );
+        }
         _ if required == connected => "streams wait while any of these servers is away",
         _ => "streams go on without one of these servers",
     };
@@ -106,7 +116,7 @@ fn check_min_replicas(server: &ServerInfo, connected: u64, report: &mut Report) 
         Ok(minimum) => minimum.unwrap_or(0),
         Err(_) if !is_set && server.info.is_ok() => 0,
         Err(_) if is_set && connected == 1 => 1,
-        Err(reason) => return report.unknown(ID, address, format!("min-replicas-to-write: {reason}")),
+        Err(_) => return,
     };
     if minimum == 0 {
         return;
@@ -142,14 +152,13 @@ fn check_sync_delay(server: &ServerInfo, report: &mut Report) {
         return;
     }
     match server.setting("repl-diskless-sync-delay") {
-        Ok(None | Some("0")) => {}
+        Ok(None | Some("0")) | Err(_) => {}
         Ok(Some(delay)) => report.warning(
             ID,
             server.address(),
             format!("repl-diskless-sync-delay is {delay}: a failover pauses publishing for {delay} s longer"),
             "set repl-diskless-sync-delay to 0 on every server",
         ),
-        Err(reason) => report.unknown(ID, server.address(), format!("repl-diskless-sync-delay: {reason}")),
     }
 }
 
@@ -157,10 +166,7 @@ fn check_sync_delay(server: &ServerInfo, report: &mut Report) {
 fn check_fsync(master: &ServerInfo, report: &mut Report) {
     let has_append_only_file = master.info.as_ref().is_ok_and(|info| info.get("aof_enabled") == Some("1"));
     match master.setting("appendfsync") {
-        Ok(Some("always")) if has_append_only_file => {}
-        Err(reason) if has_append_only_file => {
-            report.unknown(ID, master.address(), format!("appendfsync: {reason}"));
-        }
+        Ok(Some("always")) | Err(_) if has_append_only_file => {}
         _ => report.info(
             ID,
             master.address(),

@@ -9,13 +9,14 @@ use serde_json::{Value, json};
 use crate::config::one_line;
 
 /// The stable finding IDs in check order, excluding `invariant.*`. Documented in docs/reference/doctor.md.
-const IDS: [&str; 53] = [
+const IDS: [&str; 54] = [
     "connection",
     "nodes",
     "sentinels",
     "mode",
     "role",
     "version",
+    "settings",
     "commands",
     "commands.consumers",
     "commands.ack",

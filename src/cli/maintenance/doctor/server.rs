@@ -124,6 +124,17 @@ pub(super) fn version(servers: &[ServerInfo], report: &mut Report) {
     }
 }
 
+/// Reports in one finding the servers whose settings the other checks cannot read.
+pub(super) fn settings(servers: &[ServerInfo], report: &mut Report) {
+    let Some(reason) = servers.iter().find_map(ServerInfo::settings_error) else { return };
+    let unreadable = servers.iter().filter(|server| server.settings_error().is_some());
+    let message = format!(
+        "the settings for timeouts and failovers were not checked: {reason}; to check them, set \
+         RSC_REDIS__USERNAME and RSC_REDIS__PASSWORD to a Redis administrator's"
+    );
+    report.unknown("settings", addresses(unreadable), message);
+}
+
 /// Checks commands by name, because version numbers are not comparable across Redis and Valkey.
 pub(super) async fn commands(
     redis: &RedisContext,

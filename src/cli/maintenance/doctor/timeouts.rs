@@ -15,13 +15,14 @@ const MIN_SCRIPT_LIMIT_MS: u64 = 200;
 
 pub(super) fn check_servers(servers: &[ServerInfo], report: &mut Report) {
     let mark = report.mark();
+    let mut checked = Vec::new();
     for server in servers {
-        if let Err(reason) = check_server(server, report) {
-            report.unknown("server-timeouts", server.address(), format!("CONFIG GET: {reason}"));
+        if check_server(server, report).is_ok() {
+            checked.push(server);
         }
     }
-    if report.is_clean_since(mark) {
-        report.ok("server-timeouts", addresses(servers), "idle and script timeouts are suitable");
+    if !checked.is_empty() && report.is_clean_since(mark) {
+        report.ok("server-timeouts", addresses(checked), "idle and script timeouts are suitable");
     }
 }
 
