@@ -53,6 +53,8 @@ pub(crate) struct Caller {
     pub(crate) user: Option<String>,
     pub(crate) roles: Vec<Role>,
     pub(crate) streams: Streams,
+    /// The only consumer group that the caller may access. `None` means all groups.
+    pub(crate) group: Option<Arc<str>>,
     /// Token expiry in Unix seconds. `None` if no token was used.
     pub(crate) expires_at: Option<u64>,
     /// The fingerprint of the password that the caller proved to know.
@@ -65,6 +67,7 @@ impl Caller {
             user: None,
             roles: Vec::new(),
             streams: Streams::default(),
+            group: None,
             expires_at: None,
             credential: Arc::default(),
         }
@@ -135,6 +138,7 @@ struct User {
     password: Arc<Password>,
     roles: Vec<Role>,
     streams: Streams,
+    group: Option<Arc<str>>,
     /// Password fingerprint embedded in tokens, so that changing the password revokes them.
     credential: Arc<str>,
 }
@@ -145,6 +149,7 @@ impl User {
             user: Some(name.to_owned()),
             roles: self.roles.clone(),
             streams: self.streams.clone(),
+            group: self.group.clone(),
             expires_at,
             credential: Arc::clone(&self.credential),
         }
@@ -196,7 +201,7 @@ impl Authenticator {
         let users = self.users.as_ref()?;
         let characters = rand::rng().sample_iter(Alphanumeric).take(GENERATED_PASSWORD_LENGTH);
         let password: String = characters.map(char::from).collect();
-        let admin = self.prepare_user(GENERATED_USER, &password, &[Role::Admin], None);
+        let admin = self.prepare_user(GENERATED_USER, &password, &[Role::Admin], None, None);
         users.write().insert(GENERATED_USER.to_owned(), admin);
         Some(GeneratedCredentials { user: GENERATED_USER, password })
     }
@@ -205,8 +210,10 @@ impl Authenticator {
     pub(crate) fn set_users(&self, configured: &[UserConfig]) {
         let Some(users) = &self.users else { return };
         let prepared = configured.iter().map(|user| {
-            let UserConfig { username, password, roles, streams } = user;
-            (username.clone(), self.prepare_user(username, password.expose(), roles, streams.as_deref()))
+            let UserConfig { username, password, roles, streams, group } = user;
+            let user =
+                self.prepare_user(username, password.expose(), roles, streams.as_deref(), group.as_deref());
+            (username.clone(), user)
         });
         let prepared = prepared.collect();
         self.passwords.choose_decoy(configured.iter().map(|user| user.password.expose()));
@@ -220,6 +227,7 @@ impl Authenticator {
         password: &str,
         roles: &[Role],
         streams: Option<&[String]>,
+        group: Option<&str>,
     ) -> Arc<User> {
         let credential = credential(&self.credential_key, name, password);
         // An unchanged password stays verified, so that a reload causes no hashing.
@@ -228,7 +236,8 @@ impl Authenticator {
             None => Arc::new(self.passwords.prepare(password)),
         };
         let streams = Streams::new(streams);
-        Arc::new(User { password, roles: roles.to_vec(), streams, credential: credential.into() })
+        let group = group.map(Arc::from);
+        Arc::new(User { password, roles: roles.to_vec(), streams, group, credential: credential.into() })
     }
 
     pub(crate) fn has_configured_users(&self) -> bool {
@@ -238,9 +247,9 @@ impl Authenticator {
     /// Whether the caller's token has expired, or its user has changed since it authenticated.
     pub(crate) fn is_outdated(&self, caller: &Caller) -> bool {
         let Some(name) = &caller.user else { return false };
-        let is_unchanged = self
-            .user_with(name, &caller.credential)
-            .is_some_and(|user| user.roles == caller.roles && user.streams == caller.streams);
+        let is_unchanged = self.user_with(name, &caller.credential).is_some_and(|user| {
+            user.roles == caller.roles && user.streams == caller.streams && user.group == caller.group
+        });
         !is_unchanged || caller.expires_at.is_some_and(|at| unix_seconds() >= at)
     }
 

@@ -24,6 +24,7 @@ impl Permission {
             Role::Write => matches!(self, Permission::Write | Permission::Read | Permission::Routing),
             Role::Read | Role::Monitor => matches!(self, Permission::Read | Permission::Routing),
             Role::Member => matches!(self, Permission::Member | Permission::Routing),
+            Role::Producer => self == Permission::Routing,
             Role::Messages => self == Permission::Messages,
             Role::Keys => self == Permission::Keys,
         }

@@ -359,6 +359,9 @@ pub(crate) struct UserConfig {
     /// Patterns of the streams that the roles apply to. `None` means all streams.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) streams: Option<Vec<String>>,
+    /// The only consumer group that the roles apply to. `None` means all groups.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) group: Option<String>,
 }
 
 /// `[security.rate-limit]`: limits per caller.

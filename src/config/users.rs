@@ -23,6 +23,8 @@ pub(crate) enum Role {
     Monitor,
     /// Heartbeats and producer routing.
     Member,
+    /// Producer routing.
+    Producer,
     /// Reading message payloads.
     Messages,
     /// The status, retries, skips and dead letters of one key at a time.
@@ -30,8 +32,21 @@ pub(crate) enum Role {
 }
 
 impl Role {
-    pub(crate) const ALL: [Role; 7] =
-        [Role::Admin, Role::Write, Role::Read, Role::Monitor, Role::Member, Role::Messages, Role::Keys];
+    pub(crate) const ALL: [Role; 8] = [
+        Role::Admin,
+        Role::Write,
+        Role::Read,
+        Role::Monitor,
+        Role::Member,
+        Role::Producer,
+        Role::Messages,
+        Role::Keys,
+    ];
+
+    /// Whether the role is meant for producers and consumers, and not for operators.
+    pub(crate) fn is_for_applications(self) -> bool {
+        matches!(self, Role::Member | Role::Producer | Role::Keys)
+    }
 
     pub(crate) fn name(self) -> &'static str {
         match self {
@@ -40,6 +55,7 @@ impl Role {
             Role::Read => "READ",
             Role::Monitor => "MONITOR",
             Role::Member => "MEMBER",
+            Role::Producer => "PRODUCER",
             Role::Messages => "MESSAGES",
             Role::Keys => "KEYS",
         }

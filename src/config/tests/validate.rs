@@ -266,6 +266,7 @@ fn rejects_invalid_users() {
         (vec![user("anna", "$argon2id$hunter2", "\"READ\"")], "argon2"),
         (vec![good.replace('}', ",streams=[]}")], "empty list of streams"),
         (vec![good.replace('}', ",streams=['{a,b}']}")], "pattern that cannot match"),
+        (vec![good.replace('}', ",group='g'}")], "can limit only the roles"),
         (vec![good.clone(), good.clone()], "twice"),
     ] {
         let message = load_error(&[("RSC_SECURITY__USERS", &format!("[{}]", users.join(",")))]);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use rsc_protocol::audit::AuditSink;
 use rsc_protocol::instance::StoreType;
-use rsc_protocol::names::check_stream_prefix;
+use rsc_protocol::names::{check_consumer_group, check_stream_prefix};
 
 use super::validator::{ValidationResult, Validator};
 use crate::config::users::{check_hash, is_hash};
@@ -96,6 +96,13 @@ fn users(validator: &Validator<'_>) -> ValidationResult {
             user.streams.iter().flatten().find_map(|pattern| check_stream_prefix(pattern).err())
         {
             return reject(&format!("has a stream pattern that cannot match: {problem}"));
+        }
+        if let Some(Err(problem)) = user.group.as_deref().map(check_consumer_group) {
+            return reject(&format!("has a group that cannot exist: {problem}"));
+        }
+        // The other roles read and change whole streams, also through the routes of one group.
+        if user.group.is_some() && !user.roles.iter().all(|role| role.is_for_applications()) {
+            return reject("has a group, which can limit only the roles MEMBER, PRODUCER and KEYS");
         }
     }
     Ok(())

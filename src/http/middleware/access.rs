@@ -7,7 +7,7 @@ use rsc_protocol::ErrorCode;
 use rsc_protocol::selection::Selection;
 
 use super::browser;
-use super::scope::check_route;
+use super::scope::{check_own_group, check_route};
 use crate::auth::{Authenticator, Caller, Permission, Source};
 use crate::http::error::ApiError;
 use crate::http::extract::source::source;
@@ -59,6 +59,11 @@ pub(crate) async fn authorize(
             };
             if !caller.has_permission(permission) && !route.admits_by_keys_role(request.method(), &caller) {
                 let error = forbidden(route, &caller, permission);
+                return Err(deny(caller, error));
+            }
+            if let Some(group) = &caller.group
+                && let Err(error) = check_own_group(route, request.uri().path(), group)
+            {
                 return Err(deny(caller, error));
             }
             // Boxed to keep this future small.

@@ -1,4 +1,4 @@
-//! Enforces the stream patterns of a user (protocol: "HTTP API").
+//! Enforces the stream patterns and the group of a user (protocol: "HTTP API").
 
 use std::future::{Ready, ready};
 
@@ -42,6 +42,14 @@ pub(super) async fn check_route(
         }
         Scope::Stream | Scope::Group => check_stream(&StreamPath::parse(path)?.0, streams),
     }
+}
+
+/// Checks that a user who is limited to the consumer group `own` calls a route of that group.
+pub(super) fn check_own_group(route: &RouteSpec, path: &str, own: &str) -> Result<(), ApiError> {
+    if route.scope == Scope::Group && GroupPath::parse(path)?.0.consumer_group() == own {
+        return Ok(());
+    }
+    Err(forbidden(format!("the user may access only the group {own:?}")))
 }
 
 fn check_stream(stream_prefix: &str, streams: &Streams) -> Result<(), ApiError> {

@@ -1,4 +1,4 @@
-//! Users who are limited to some streams.
+//! Users who are limited to some streams, to a group, or to publishing.
 
 use reqwest::{Method, StatusCode};
 use rsc_protocol::keys::Keys;
@@ -8,7 +8,9 @@ use serde_json::{Value, json};
 
 const USERS: &str = "[security]\nmetrics-require-auth = true\nusers = [\n\
     { username = 'root', password = 'pw', roles = ['ADMIN'] },\n\
-    { username = 'shop', password = 'pw', roles = ['ADMIN'], streams = ['orders*', 'a', 'x:y'] },\n]\n";
+    { username = 'shop', password = 'pw', roles = ['ADMIN'], streams = ['orders*', 'a', 'x:y'] },\n\
+    { username = 'consumer', password = 'pw', roles = ['MEMBER', 'KEYS'], group = 'g' },\n\
+    { username = 'producer', password = 'pw', roles = ['PRODUCER'] },\n]\n";
 
 struct Fixture {
     redis: RedisServer,
@@ -97,6 +99,32 @@ async fn no_route_reveals_or_changes_other_streams() {
     let cli = Cli::for_daemon(&fixture.daemon).env("RSC_PASSWORD", "pw");
     let dry_run = cli.run(&["create", "secret2", "--dry-run", "--user", "shop"]).await;
     assert!(dry_run.code != 0 && dry_run.stderr.contains("FORBIDDEN"), "{dry_run:?}");
+}
+
+#[tokio::test]
+async fn narrow_users_reach_only_their_routes() {
+    let fixture = Fixture::new(&[("p", "g"), ("p", "other")]).await;
+    let document = fixture.daemon.api().get("/openapi.json").await.success();
+    let admitted = async |user: &str, group: &str| {
+        let mut admitted = Vec::new();
+        for (path, methods) in document["paths"].as_object().unwrap() {
+            let url = path.replace("{g}", group).replace(['{', '}'], "") + "?key=k";
+            for (method, operation) in methods.as_object().unwrap() {
+                let response = fixture.send(user, method.to_uppercase().parse().unwrap(), &url, None).await;
+                if operation["security"] != json!([]) && response.status != StatusCode::FORBIDDEN {
+                    admitted.push(operation["operationId"].as_str().unwrap());
+                }
+            }
+        }
+        admitted.sort_unstable();
+        admitted.join(" ")
+    };
+    assert_eq!(admitted("producer", "g").await, "producer_routing stream_routing");
+    let own = "dead_letters heartbeat pending producer_routing redrive_dead_letters retry skip will";
+    assert_eq!(admitted("consumer", "%67").await, own);
+    for group in ["other", "G", "g:x", "g%2F..%2Fother"] {
+        assert_eq!(admitted("consumer", group).await, "", "{group}");
+    }
 }
 
 #[tokio::test]
