@@ -89,7 +89,7 @@ pub(super) fn table() -> Vec<Route> {
         monitoring("health", "/health").filtered().get(monitoring::health),
         monitoring("session", "/session").filtered().get(login::session),
         monitoring("compatibility", "/compatibility").filtered().get(monitoring::compatibility),
-        monitoring(AUDIT, "/audit").filtered().query(&["limit", "before"]).get(audit::read),
+        monitoring(AUDIT, "/audit").filtered().query(&["limit", "before", "list"]).get(audit::read),
         monitoring("events", "/events").filtered().query(events::PARAMETERS).get(events::events),
         monitoring("groups", "/groups")
             .filtered()

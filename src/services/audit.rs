@@ -1,25 +1,25 @@
 //! The audit log of mutations, including rejected ones (protocol: "HTTP API").
 
-use std::collections::VecDeque;
+use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 use rsc_protocol::audit::{AuditEntry, AuditResponse, AuditRow, AuditSink};
 use rsc_protocol::monitoring::EntryId;
-use rsc_store::{AuditTrail, StoreError};
+use rsc_store::{AuditList, AuditTrail, StoreError};
 
 use crate::telemetry::logging::AUDIT_TARGET;
 
-/// Number of entries kept in memory when `audit.sink` is `log`.
+/// Number of entries of each list kept in memory when `audit.sink` is `log`.
 const MAX_IN_MEMORY_ENTRIES: usize = 1_000;
-/// The approximate number of entries kept in Redis.
+/// The approximate number of entries of each list kept in Redis.
 const MAX_STORED_ENTRIES: u32 = 10_000;
 
 /// Writes audit entries to the process log and, if configured, to Redis.
 pub(crate) struct AuditLog {
     /// The Redis sink. `None` when `audit.sink` is `log`.
     trail: Option<Arc<dyn AuditTrail>>,
-    recent: Mutex<VecDeque<AuditRow>>,
+    recent: Mutex<HashMap<AuditList, VecDeque<AuditRow>>>,
 }
 
 impl AuditLog {
@@ -30,9 +30,9 @@ impl AuditLog {
     /// Logs and persists an entry.
     ///
     /// An unavailable store delays the caller by at most one command timeout.
-    pub(crate) async fn record(&self, entry: AuditEntry) {
+    pub(crate) async fn record(&self, list: AuditList, entry: AuditEntry) {
         let text = AuditLog::log(&entry);
-        self.persist(entry, text).await;
+        self.persist(list, entry, text).await;
     }
 
     /// Writes an entry to the process log and returns its JSON form.
@@ -54,12 +54,12 @@ impl AuditLog {
     }
 
     /// Persists an entry that is already logged. A failure is logged together with the entry.
-    pub(crate) async fn persist(&self, entry: AuditEntry, text: String) {
+    pub(crate) async fn persist(&self, list: AuditList, entry: AuditEntry, text: String) {
         let Some(trail) = &self.trail else {
-            self.push_recent(entry);
+            self.push_recent(list, entry);
             return;
         };
-        if let Err(error) = trail.append_audit(&text, MAX_STORED_ENTRIES).await {
+        if let Err(error) = trail.append_audit(list, &text, MAX_STORED_ENTRIES).await {
             metrics::counter!("rsc_audit_write_failures_total").increment(1);
             tracing::error!(
                 target: AUDIT_TARGET,
@@ -70,8 +70,9 @@ impl AuditLog {
         }
     }
 
-    fn push_recent(&self, entry: AuditEntry) {
-        let mut recent = self.recent.lock();
+    fn push_recent(&self, list: AuditList, entry: AuditEntry) {
+        let mut lists = self.recent.lock();
+        let recent = lists.entry(list).or_default();
         let now = u64::try_from(entry.at.as_millis()).unwrap_or(0);
         // Generate IDs the way `XADD *` does.
         let id = match recent.back().map(|row| row.id) {
@@ -84,23 +85,25 @@ impl AuditLog {
         recent.push_back(AuditRow { id, entry: Some(entry), unreadable: None });
     }
 
-    /// Returns up to `limit` entries older than `before`, newest first.
+    /// Returns up to `limit` entries of `list` older than `before`, newest first.
     ///
     /// # Errors
     /// Fails if the Redis sink cannot be read.
     pub(crate) async fn read(
         &self,
+        list: AuditList,
         before: Option<EntryId>,
         limit: usize,
     ) -> Result<AuditResponse, StoreError> {
         let Some(trail) = &self.trail else {
-            let recent = self.recent.lock();
+            let mut lists = self.recent.lock();
+            let recent = lists.entry(list).or_default();
             let mut older = recent.iter().rev().filter(|row| before.is_none_or(|before| row.id < before));
             let entries: Vec<_> = older.by_ref().take(limit).cloned().collect();
             let next = older.next().and(entries.last()).map(|row| row.id);
             return Ok(AuditResponse { sink: AuditSink::Log, entries, next });
         };
-        let page = trail.audit(before, limit).await?;
+        let page = trail.audit(list, before, limit).await?;
         let next = page.entries.last().filter(|_| page.more).map(|(id, _)| *id);
         let row = |(id, text): (EntryId, String)| match serde_json::from_str(&text) {
             Ok(entry) => AuditRow { id, entry: Some(entry), unreadable: None },

@@ -14,7 +14,7 @@ mod metrics;
 mod progress;
 pub mod redis;
 
-pub use api::audit::AuditTrail;
+pub use api::audit::{AuditList, AuditTrail};
 pub use api::cursors::{CountRange, CursorMove, Cursors};
 pub use api::drain::{DrainBlocker, DrainStatus, ShardDeletion};
 pub use api::fences::Fences;

@@ -22,10 +22,17 @@ export class AuditPage {
     this.note = h("p", { class: "muted" });
     this.list = h("div");
     this.pager = h("div", { class: "pager" });
+    this.listChoice = h(
+      "select",
+      { "aria-label": "Requests of" },
+      h("option", { value: "operators" }, "Operators"),
+      h("option", { value: "applications" }, "Applications and unauthenticated"),
+    );
+    this.listChoice.addEventListener("change", () => this.showNewest());
     this.element = h(
       "div",
       {},
-      h("div", { class: "page-head" }, h("h1", {}, "Audit")),
+      h("div", { class: "page-head" }, h("h1", {}, "Audit"), this.listChoice),
       this.note,
       this.list,
       this.pager,
@@ -44,13 +51,25 @@ export class AuditPage {
     clearInterval(this.timer);
   }
 
-  async load() {
+  showNewest() {
+    this.pages = [null];
+    this.load();
+  }
+
+  path() {
     const before = this.pages[this.pages.length - 1];
+    const newest = `monitoring/audit?list=${this.listChoice.value}&limit=${PAGE_SIZE}`;
+    return before ? `${newest}&before=${before}` : newest;
+  }
+
+  async load() {
+    const path = this.path();
     this.polling.started();
     try {
-      const response = await get(`monitoring/audit?limit=${PAGE_SIZE}${before ? `&before=${before}` : ""}`);
+      const response = await get(path);
       this.polling.succeeded();
-      if (!this.stopped) this.show(response);
+      // The user may have chosen another list or page meanwhile.
+      if (!this.stopped && path === this.path()) this.show(response);
     } catch (error) {
       // Force the next successful load to replace the error.
       this.renderKey = null;
@@ -89,14 +108,10 @@ export class AuditPage {
           ),
     );
     replace(this.pager, [
-      button(
-        "Newest",
-        () => {
-          this.pages = [null];
-          this.load();
-        },
-        { disabled: this.pages.length === 1, "data-key": "audit-newest" },
-      ),
+      button("Newest", () => this.showNewest(), {
+        disabled: this.pages.length === 1,
+        "data-key": "audit-newest",
+      }),
       h("span", {}, `page ${count(this.pages.length)}`),
       button(
         "Older",

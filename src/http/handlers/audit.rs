@@ -5,21 +5,27 @@ use actix_web::{HttpRequest, HttpResponse};
 use rsc_coordinator::CoordinatorError;
 use rsc_protocol::ErrorCode;
 use rsc_protocol::audit::{AuditEntry, AuditResponse};
+use rsc_store::AuditList;
 
 use crate::auth::Streams;
 use crate::http::error::ApiError;
 use crate::http::extract::names::StreamPath;
-use crate::http::extract::query::{MAX_LIMIT, Query};
+use crate::http::extract::query::{MAX_LIMIT, Query, invalid_parameter};
 use crate::http::middleware::scope::{KEY_COLLISION, streams_of};
 use crate::http::response::json_response;
 use crate::http::state::AppState;
 
 pub(crate) async fn read(request: HttpRequest, state: Data<AppState>) -> Result<HttpResponse, ApiError> {
     let query = Query::of(&request)?;
+    let list = match query.get("list") {
+        None | Some("operators") => AuditList::Operators,
+        Some("applications") => AuditList::Applications,
+        Some(other) => return Err(invalid_parameter("list", other, "operators or applications")),
+    };
     let before = query.entry_id("before")?;
     let limit = query.limit()?;
     let streams = streams_of(&request);
-    let page = state.audit.read(before, if streams.is_limited() { MAX_LIMIT } else { limit }).await;
+    let page = state.audit.read(list, before, if streams.is_limited() { MAX_LIMIT } else { limit }).await;
     let mut page = page.map_err(|error| {
         ApiError::new(CoordinatorError::store(&error).code, format!("failed to read the audit log: {error}"))
     })?;

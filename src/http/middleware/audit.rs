@@ -8,11 +8,12 @@ use ring::digest;
 use rsc_process::time::local_time;
 use rsc_protocol::ErrorCode;
 use rsc_protocol::audit::{AuditEntry, AuditOutcome};
+use rsc_store::AuditList;
 use serde::Serialize;
 use serde_json::Value;
 
 use super::request_id::RequestId;
-use crate::auth::Caller;
+use crate::auth::{Caller, Permission};
 use crate::http::error::ApiError;
 use crate::http::extract::names::canonical_path;
 use crate::http::extract::source::client_address;
@@ -48,6 +49,7 @@ pub(crate) fn record_change(request: &HttpRequest, before: impl Serialize, after
 /// A pending audit entry. If dropped unfinished (shutdown or panic), it is written as `UNANSWERED`.
 pub(crate) struct AuditGuard {
     state: Data<AppState>,
+    caller: Caller,
     entry: Option<AuditEntry>,
     /// Whether the body selects by key or by error, which the entry must not reveal.
     has_message_data: bool,
@@ -64,7 +66,7 @@ impl AuditGuard {
             action: action.to_owned(),
             method: request.method().to_string(),
             path: canonical_path(request.uri().path()).chars().take(MAX_PATH_CHARS).collect(),
-            user: caller.user,
+            user: caller.user.clone(),
             roles: caller.roles.iter().map(|role| role.name().to_owned()).collect(),
             address: client_address(request.request(), &state.auth.trusted_proxies)
                 .map(|address| address.to_string()),
@@ -79,7 +81,7 @@ impl AuditGuard {
             after: None,
             body_sha256: None,
         };
-        Ok(AuditGuard { state, entry: Some(entry), has_message_data: false })
+        Ok(AuditGuard { state, caller, entry: Some(entry), has_message_data: false })
     }
 
     /// Records the body's hash and audited fields, even if the rest of it is invalid.
@@ -144,15 +146,33 @@ impl AuditGuard {
             // Redis is probably unavailable, so do not make the caller wait for a second timeout.
             self.record_in_background(entry);
         } else {
-            self.state.audit.record(entry).await;
+            self.state.audit.record(self.list(), entry).await;
         }
+    }
+
+    /// Returns the list that the entry belongs to (protocol: "Audit log").
+    fn list(&self) -> AuditList {
+        let caller = &self.caller;
+        let is_application = if caller.user.is_none() {
+            // An application can leave out its credentials, or go on using revoked ones.
+            self.state.auth.is_enabled()
+        } else if caller.has_permission(Permission::Write) {
+            // `WRITE` alone does not allow a selection by key.
+            self.has_message_data
+                && caller.has_permission(Permission::Keys)
+                && !caller.has_permission(Permission::Messages)
+        } else {
+            caller.roles.iter().any(|role| role.is_for_applications())
+        };
+        if is_application { AuditList::Applications } else { AuditList::Operators }
     }
 
     fn record_in_background(&self, entry: AuditEntry) {
         // Log first: the process may exit before the task runs.
         let state = self.state.clone();
         let text = AuditLog::log(&entry);
-        actix_rt::spawn(async move { state.audit.persist(entry, text).await });
+        let list = self.list();
+        actix_rt::spawn(async move { state.audit.persist(list, entry, text).await });
     }
 }
 

@@ -354,6 +354,10 @@ fn in_query(route: &RouteSpec, name: &str) -> (&'static str, Value) {
         ),
         "before" => ("Return only older entries. Pass `next` of the previous page.", message_id()),
         "id" => ("Return only this message. Excludes the other parameters.", message_id()),
+        "list" => (
+            "Whose requests to return. Unauthenticated callers count as applications.",
+            json!({"type": "string", "enum": ["operators", "applications"], "default": "operators"}),
+        ),
         "order" => {
             ("Oldest or newest first.", json!({"type": "string", "enum": ["asc", "desc"], "default": "asc"}))
         }

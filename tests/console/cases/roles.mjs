@@ -50,4 +50,8 @@ export default async function ({ page, url, until }) {
   await paused.waitFor({ state: "detached" });
   await page.goto(`${url}/console#/audit`);
   await until("the trail is shown", async () => (await page.locator(".audit").innerText()).includes("create stream"));
+  await fetch(`${url}/coord/v1/streams/intruder`, { method: "POST" });
+  await page.getByLabel("Requests of").selectOption("applications");
+  await page.locator(".audit").getByText("streams/intruder").waitFor();
+  assert.equal(await page.locator(".audit tbody tr").count(), 1);
 }

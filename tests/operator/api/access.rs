@@ -623,7 +623,9 @@ async fn keys_role_allows_only_requests_for_one_key_of_its_streams() {
         as_user(&api, method, &path, "app", body.as_ref()).await.expect_error(ErrorCode::InvalidRequest);
     }
 
-    let audit = as_user(&api, Method::GET, "/coord/v1/monitoring/audit", "root", None).await.success();
+    let audit = as_user(&api, Method::GET, "/coord/v1/monitoring/audit?list=applications", "root", None)
+        .await
+        .success();
     let entries = audit["entries"].as_array().unwrap().iter().map(|row| &row["entry"]);
     let done = entries.filter(|entry| entry["user"] == "app" && entry["outcome"] == "DONE");
     assert_eq!(done.map(|entry| &entry["action"]).collect::<Vec<_>>(), ["skip", "skip", "retry"]);

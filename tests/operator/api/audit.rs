@@ -5,13 +5,16 @@ use rsc_protocol::audit::{AuditEntry, AuditOutcome, AuditResponse};
 use rsc_protocol::keys::Keys;
 use rsc_protocol::{ErrorCode, Status};
 use rsc_testkit::{
-    Api, Daemon, Member, RawConnection, RedisServer, Stream, group_path, heartbeat_until_stable,
+    Api, Cli, Daemon, Member, RawConnection, RedisServer, Stream, group_path, heartbeat_until_stable,
     monitoring_path, wait_until,
 };
 use serde_json::{Value, json};
 
 const USERS: &str = "[security]\nusers = [\n\
      { username = 'ops', password = 'pw-ops', roles = ['WRITE'] },\n\
+     { username = 'app', password = 'pw-app', roles = ['READ', 'KEYS'] },\n\
+     { username = 'tool', password = 'pw-tool', roles = ['WRITE', 'KEYS'] },\n\
+     { username = 'producer', password = 'pw-producer', roles = ['PRODUCER'] },\n\
      { username = 'reader', password = 'pw-reader', roles = ['READ'] },\n]\n";
 
 async fn trail(api: &Api) -> AuditResponse {
@@ -20,9 +23,17 @@ async fn trail(api: &Api) -> AuditResponse {
     api.send(request).await.parse()
 }
 
-/// Returns all entries, oldest first.
+/// Returns the operators' entries, oldest first.
 async fn entries(api: &Api) -> Vec<AuditEntry> {
     trail(api).await.entries.into_iter().rev().map(|row| row.entry.unwrap()).collect()
+}
+
+/// Returns the users in the applications' list, oldest first, as `rsc audit` shows them.
+async fn application_users(daemon: &Daemon) -> Value {
+    let cli = Cli::for_daemon(daemon).env("RSC_PASSWORD", "pw-reader");
+    let audit = cli.run(&["audit", "--user", "reader", "--output", "json"]).await.expect_success().json();
+    let rows = audit["applications"]["entries"].as_array().unwrap();
+    rows.iter().rev().map(|row| row["entry"]["user"].clone()).collect()
 }
 
 async fn send(api: &Api, method: Method, path: &str, user: Option<&str>, body: &Value) -> StatusCode {
@@ -59,6 +70,11 @@ async fn assert_audits_every_mutation(daemon: &Daemon, sink: &str) {
     ] {
         assert_eq!(send(&api, method, &path, user, body).await, status, "{path}");
     }
+    let by_key = json!({"key": "k", "requestedBy": "anna", "dryRun": true});
+    for (user, action) in [("app", "retry"), ("app", "pause"), ("tool", "retry"), ("producer", "retry")] {
+        send(&api, Method::POST, &format!("{stream}/groups/orders/{action}"), Some(user), &by_key).await;
+    }
+    assert_eq!(application_users(daemon).await, json!([null, "app", "app", "tool", "producer"]));
     assert_eq!(json!(trail(&api).await.sink), sink);
     let recorded = entries(&api).await;
     let rows: Vec<_> = recorded
@@ -72,25 +88,24 @@ async fn assert_audits_every_mutation(daemon: &Daemon, sink: &str) {
             ("create_stream", Some("ops"), Done, 201, None),
             ("create_stream", Some("ops"), Refused, 409, Some(ErrorCode::StreamPrefixAlreadyExists)),
             ("scale_stream", Some("reader"), Refused, 403, Some(ErrorCode::Forbidden)),
-            ("scale_stream", None, Refused, 401, Some(ErrorCode::Unauthorized)),
             ("scale_stream", Some("ops"), Planned, 200, None),
             ("scale_stream", Some("ops"), Done, 202, None),
             ("scale_stream", Some("ops"), Refused, 400, Some(ErrorCode::InvalidRequest)),
             ("delete_group", Some("ops"), Done, 200, None),
         ]
     );
-    let scaled = &recorded[5];
+    let scaled = &recorded[4];
     assert_eq!((scaled.method.as_str(), scaled.path.as_str()), ("POST", "/coord/v1/streams/orders/scale"));
     assert_eq!((scaled.requested_by.as_deref(), scaled.reason.as_deref()), (Some("anna"), Some("more load")));
     assert_eq!((scaled.address.as_deref(), scaled.request_id.as_str()), (Some("127.0.0.1"), "the-request"));
     assert_eq!(scaled.before, Some(json!({"shardCount": 2})));
     assert_eq!(scaled.after.as_ref().unwrap()["shardCount"], 4);
     assert_eq!(scaled.body_sha256, Some(sha256(&scale)));
-    assert_eq!((recorded[4].dry_run, recorded[4].after.clone()), (true, None));
+    assert_eq!((recorded[3].dry_run, recorded[3].after.clone()), (true, None));
     // The body of a forbidden request is never read.
     assert_eq!((recorded[2].body_sha256.clone(), recorded[2].requested_by.clone()), (None, None));
-    assert_eq!(recorded[7].before.as_ref().unwrap()["consumerGroup"], "orders");
-    assert_eq!(recorded[7].after, None);
+    assert_eq!(recorded[6].before.as_ref().unwrap()["consumerGroup"], "orders");
+    assert_eq!(recorded[6].after, None);
     for entry in &recorded {
         daemon.wait_for_log(&format!("action=\"{}\"", entry.action)).await;
     }
@@ -177,9 +192,8 @@ async fn limits_audited_denials() {
         }
     }
     // Per caller: the quota of five, plus the first denial over it.
-    let recorded = entries(&api).await;
-    assert_eq!(recorded.iter().filter(|entry| entry.user.is_none()).count(), 6);
-    assert_eq!(recorded.len(), 12);
+    assert_eq!(application_users(&daemon).await, Value::Array(vec![Value::Null; 6]));
+    assert_eq!(entries(&api).await.len(), 6);
 }
 
 #[tokio::test]

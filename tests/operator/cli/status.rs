@@ -48,7 +48,9 @@ async fn prints_tables_and_api_responses() {
         assert!(!text.stdout.contains('\u{1b}'), "no colours without a terminal: {text:?}");
         assert_eq!(text.stderr, "", "{arguments:?}");
         let with_json = [arguments.as_slice(), &["--output", "json"]].concat();
-        let response: Value = cli.run(&with_json).await.expect_success().json();
+        let mut response: Value = cli.run(&with_json).await.expect_success().json();
+        // `audit` adds a second response.
+        response.as_object_mut().unwrap().remove("applications");
         assert_eq!(without_times(response), without_times(api.get(&path).await.success()), "{arguments:?}");
     }
 

@@ -1,17 +1,17 @@
-//! The audit trail as a Redis stream.
+//! The audit trail as Redis streams.
 
 use async_trait::async_trait;
 use rsc_protocol::monitoring::EntryId;
 
 use super::RedisStore;
-use crate::api::audit::AuditTrail;
+use crate::api::audit::{AuditList, AuditTrail};
 use crate::api::stream_reads::HistoryPage;
 use crate::api::types::StoreError;
 
 #[async_trait]
 impl AuditTrail for RedisStore {
-    async fn append_audit(&self, entry: &str, max_len: u32) -> Result<(), StoreError> {
-        let key = self.keys.audit();
+    async fn append_audit(&self, list: AuditList, entry: &str, max_len: u32) -> Result<(), StoreError> {
+        let key = list.key(&self.keys);
         let max_len = max_len.to_string();
         let arguments = ["XADD", "MAXLEN", "~", &max_len, "*", "entry", entry];
         let command = redis::cmd(arguments[0]).arg(&key).arg(&arguments[1..]).to_owned();
@@ -22,8 +22,13 @@ impl AuditTrail for RedisStore {
         }
     }
 
-    async fn audit(&self, before: Option<EntryId>, limit: usize) -> Result<HistoryPage, StoreError> {
-        let key = self.keys.audit();
+    async fn audit(
+        &self,
+        list: AuditList,
+        before: Option<EntryId>,
+        limit: usize,
+    ) -> Result<HistoryPage, StoreError> {
+        let key = list.key(&self.keys);
         self.entries(&key, "the audit trail", before, limit).await
     }
 }

@@ -2,7 +2,7 @@
 
 use rsc_group_core::{ShardSet, Tombstone};
 use rsc_store::{
-    AuditTrail, GroupHistory, GroupIndex, HealthCheck, MetadataStore, ProvisionError, RedisStore,
+    AuditList, AuditTrail, GroupHistory, GroupIndex, HealthCheck, MetadataStore, ProvisionError, RedisStore,
     RenewOutcome, StoreError, StreamAdmin, StreamMetadata, WriteOutcome,
 };
 use rsc_testkit::RedisServer;
@@ -43,8 +43,8 @@ async fn existing_group_accepts_every_write() {
 
     store.index_add(&group).await.unwrap();
     assert!(store.index_contains(&group).await.unwrap());
-    store.append_audit("{}", 10).await.unwrap();
-    assert_eq!(store.audit(None, 5).await.unwrap().entries.len(), 1);
+    store.append_audit(AuditList::Operators, "{}", 10).await.unwrap();
+    assert_eq!(store.audit(AuditList::Operators, None, 5).await.unwrap().entries.len(), 1);
     let holder = token();
     assert_eq!(store.lock_stream("orders", &holder).await.unwrap(), None);
     assert!(store.extend_stream_lock("orders", &holder).await.unwrap());

@@ -3,6 +3,7 @@
 use clap::Args;
 use rsc_protocol::audit::{AuditEntry, AuditOutcome, AuditResponse, AuditSink};
 use rsc_protocol::pluralize;
+use serde_json::json;
 
 use crate::admin::api::client::Client;
 use crate::admin::args::{CommonArguments, PageArguments};
@@ -19,17 +20,38 @@ pub struct AuditArguments {
     pub(crate) common: CommonArguments,
 }
 
+/// Shows a page of each list, so that busy applications do not hide the operators' entries.
 pub(crate) async fn audit(client: &Client, screen: &Screen, arguments: &AuditArguments) -> CommandResult {
-    let response = client.get(&["monitoring", "audit"], &arguments.page.query()).await?;
+    let path = ["monitoring", "audit"];
+    let mut query = arguments.page.query();
+    let operators: AuditResponse = client.get(&path, &query).await?.value;
+    query.push(("list", "applications".to_owned()));
+    let applications: AuditResponse = client.get(&path, &query).await?.value;
     if screen.is_json() {
-        return screen.json(&response.text);
+        let mut document = json!(operators);
+        document["applications"] = json!(applications);
+        return screen.json(&document.to_string());
     }
-    let page: AuditResponse = response.value;
-    if page.sink == AuditSink::Log {
+    if operators.sink == AuditSink::Log {
         screen.print(
             "showing recent entries of this instance only (audit.sink is log); see the logs for the rest",
         )?;
     }
+    if applications.entries.is_empty() && applications.next.is_none() {
+        return print_page(screen, &operators);
+    }
+    screen.print("Operators:")?;
+    print_page(screen, &operators)?;
+    screen.print("\nApplications and unauthenticated callers:")?;
+    print_page(screen, &applications)
+}
+
+fn print_page(screen: &Screen, page: &AuditResponse) -> CommandResult {
+    print_entries(screen, page)?;
+    page.next.map_or(Ok(()), |next| screen.print(&format!("next page: --before {next}")))
+}
+
+fn print_entries(screen: &Screen, page: &AuditResponse) -> CommandResult {
     if page.entries.is_empty() {
         return screen.print("no entries");
     }
@@ -55,8 +77,7 @@ pub(crate) async fn audit(client: &Client, screen: &Screen, arguments: &AuditArg
             field(subject(&entry.path) + &affected_messages(entry).unwrap_or_default()),
         ]);
     }
-    table.print()?;
-    page.next.map_or(Ok(()), |next| screen.print(&format!("next page: --before {next}")))
+    table.print()
 }
 
 fn outcome_field(outcome: AuditOutcome) -> Field {

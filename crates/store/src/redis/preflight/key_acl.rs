@@ -11,6 +11,7 @@ use rsc_protocol::GroupKey;
 use rsc_redis::{CommandError, ConnectionRole};
 use tokio::time::Instant;
 
+use crate::api::audit::AuditList;
 use crate::api::types::{MissingPermissions, StoreError};
 use crate::redis::RedisStore;
 use crate::redis::reply::unexpected;
@@ -95,7 +96,8 @@ impl RedisStore {
         let global = |key, calls| KeyUsage { key, calls, stream_prefix: None };
         let mut usage = vec![global(self.keys.groups(), INDEX)];
         if self.audit_enabled {
-            usage.push(global(self.keys.audit(), AUDIT));
+            let lists = [AuditList::Operators, AuditList::Applications];
+            usage.extend(lists.map(|list| global(list.key(&self.keys), AUDIT)));
         }
         let mut streams = BTreeSet::new();
         for group in groups {
