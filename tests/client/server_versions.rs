@@ -111,7 +111,8 @@ async fn shipped_rules(redis: &RedisServer, user: &str) -> Vec<String> {
     );
     // Only a coordinator with a deployment ID makes clients use this selector.
     let rules = rules.strip_suffix(" (~redis-stream:coord:deployment +get)").unwrap();
-    let mut rules: Vec<String> = rules.split(' ').map(str::to_owned).collect();
+    let mut rules: Vec<String> =
+        rules.split(' ').map(|rule| rule.replace("order-events:", "orders:")).collect();
     if !has_selectors(redis).await {
         rules = without_selectors(&rules);
     }

@@ -3,12 +3,21 @@
 use anyhow::Context;
 use ring::digest::{SHA256, digest};
 
+use super::rights::Rights;
+
 const SHIPPED_USERS: &str = include_str!("../../../deploy/redis/users.acl");
 /// Stands for a stream in the key patterns of [`SHIPPED_USERS`].
-const EXAMPLE_STREAM: &str = "orders:";
+const EXAMPLE_STREAM: &str = "order-events:";
+/// Stands for a consumer group in those patterns.
+const EXAMPLE_GROUP: &str = "billing";
 
-/// The permissions of one or more shipped users. Each item is a rule or a whole selector.
-pub(super) struct Permissions(Vec<&'static str>);
+/// The permissions of one or more shipped users.
+pub(super) struct Permissions {
+    /// Each item is a rule or a whole selector.
+    rules: Vec<&'static str>,
+    /// Replaces [`EXAMPLE_GROUP`], if the rules name it.
+    group: Option<String>,
+}
 
 impl Permissions {
     pub(super) fn admin() -> anyhow::Result<Self> {
@@ -19,8 +28,14 @@ impl Permissions {
         Self::of(&["maintenance"])
     }
 
-    pub(super) fn application() -> anyhow::Result<Self> {
-        Self::of(&["orders-consumer", "orders-producer"])
+    pub(super) fn application(rights: &Rights) -> anyhow::Result<Self> {
+        match rights {
+            Rights::Full => Self::of(&["orders-consumer", "orders-producer"]),
+            Rights::PublishOnly => Self::of(&["orders-producer"]),
+            Rights::ConsumeAs(group) => {
+                Ok(Permissions { group: Some(group.clone()), ..Self::of(&["billing-consumer"])? })
+            }
+        }
     }
 
     fn of(shipped_users: &[&str]) -> anyhow::Result<Self> {
@@ -35,7 +50,7 @@ impl Permissions {
             let added: Vec<&str> = split_rules(permissions).filter(is_new).collect();
             rules.extend(added);
         }
-        Ok(Permissions(rules))
+        Ok(Permissions { rules, group: None })
     }
 
     /// Returns the rules of a user who has these permissions on `streams`.
@@ -43,14 +58,13 @@ impl Permissions {
     /// The rules contain only a hash of the password. They allow selecting only `database`. No rule
     /// can deny database 0, in which every connection starts.
     pub(super) fn user_rules(&self, streams: &[String], database: u32, password: &str) -> String {
-        let hash = hex(digest(&SHA256, password.as_bytes()).as_ref());
-        let mut rules = vec![format!("on #{hash}")];
+        let mut rules = vec![login_rules(password)];
         if database != 0 {
             rules.push(format!("+select|{database}"));
         }
-        for rule in &self.0 {
+        for rule in &self.rules {
             if rule.contains(EXAMPLE_STREAM) {
-                rules.extend(streams.iter().map(|stream| apply_to_stream(rule, stream)));
+                rules.extend(streams.iter().map(|stream| self.apply_to_stream(rule, stream)));
             } else {
                 rules.push((*rule).to_owned());
             }
@@ -62,12 +76,24 @@ impl Permissions {
     pub(super) fn missing_rules(&self, streams: &[String], current_rules: &str) -> Vec<String> {
         // Redis reorders and merges commands when it lists a user, but keeps the key patterns.
         let current: Vec<&str> = key_patterns(current_rules).collect();
-        let per_stream = self.0.iter().filter(|rule| rule.contains(EXAMPLE_STREAM));
+        let per_stream = self.rules.iter().filter(|rule| rule.contains(EXAMPLE_STREAM));
         per_stream
-            .flat_map(|rule| streams.iter().map(|stream| apply_to_stream(rule, stream)))
+            .flat_map(|rule| streams.iter().map(|stream| self.apply_to_stream(rule, stream)))
             .filter(|rule| key_patterns(rule).any(|pattern| !current.contains(&pattern)))
             .collect()
     }
+
+    fn apply_to_stream(&self, rule: &str, stream: &str) -> String {
+        // Neither replacement may see the other's result, because a name can contain an example's.
+        let group = self.group.as_deref().unwrap_or(EXAMPLE_GROUP);
+        let parts = rule.split(EXAMPLE_STREAM).map(|part| part.replace(EXAMPLE_GROUP, group));
+        Vec::from_iter(parts).join(&format!("{stream}:"))
+    }
+}
+
+/// Returns the rules that let a user log in with `password`, of which they contain only a hash.
+pub(super) fn login_rules(password: impl AsRef<[u8]>) -> String {
+    format!("on #{}", hex(digest(&SHA256, password.as_ref()).as_ref()))
 }
 
 /// Splits at the spaces that are outside of selectors.
@@ -87,12 +113,8 @@ fn key_patterns(rules: &str) -> impl Iterator<Item = &str> {
     rules.split([' ', '(', ')']).filter(|rule| rule.contains('~'))
 }
 
-fn apply_to_stream(rule: &str, stream: &str) -> String {
-    rule.replace(EXAMPLE_STREAM, &format!("{stream}:"))
-}
-
-/// Returns whether one Redis key can belong to both streams or patterns, as `orders:eu:0` belongs to
-/// `orders` and `orders:eu`.
+/// Returns whether one Redis key can belong to both streams or patterns, as `order-events:eu:0` belongs to
+/// `orders` and `order-events:eu`.
 pub(super) fn share_keys(one: &str, other: &str) -> bool {
     // A user has the pattern `<stream>:*`, so only the text before its first wildcard keeps it apart.
     let fixed_part = |stream: &str| match stream.split_once(['*', '?']) {
@@ -113,7 +135,11 @@ mod tests {
     use super::*;
 
     fn example() -> Permissions {
-        Permissions(split_rules("%R~orders:* +xread (+xadd ~orders:*:dlq ~orders:x:{orders:*})").collect())
+        let rules = split_rules(
+            "%R~order-events:* +xread (+xadd ~order-events:*:dlq ~order-events:x:{order-events:*})",
+        )
+        .collect();
+        Permissions { rules, group: None }
     }
 
     #[test]

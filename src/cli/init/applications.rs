@@ -12,7 +12,9 @@ use super::directory::{Action, Directory, FileChange};
 use super::files::{self, CONFIG_FILE, OPERATOR_FILE, REDIS_ADMIN_FILE, REDIS_CONFIG_FILE, REDIS_USERS_FILE};
 use super::inputs::{self, Application, Endpoint};
 use super::redis_users::{self, COMMAND_KEYWORD, CONFIG_KEYWORD, NewUser, Report, Servers, UserChange};
-use crate::config::{self, Config, Role, Sources};
+use super::rights::Rights;
+use super::sentinel;
+use crate::config::{self, Config, Sources, UserConfig};
 
 /// Names the administrator of Redis, instead of `redis-admin.password`.
 const ADMIN_VARIABLE: &str = "RSC_REDIS__USERNAME";
@@ -78,14 +80,22 @@ impl ExistingDeployment {
         let database = self.config.redis.database();
         let change = UserChange::Add(NewUser {
             name: redis_user,
-            rules: Permissions::application()?.user_rules(&application.streams, database, &redis_password),
+            rules: Permissions::application(&application.rights)?.user_rules(
+                &application.streams,
+                database,
+                &redis_password,
+            ),
             streams: application.streams.clone(),
             coordinator,
             coordinator_permissions: Permissions::coordinator()?,
         });
-        let heading = format!("added the application {name}:");
+        let heading = format!("added the application {name}, which may {}:", application.rights);
         let mut report = self.commit(heading, Some(environment_file), &change)?;
         report.lines.extend(overlaps.iter().map(|overlap| format!("note: {overlap}")));
+        if !overlaps.is_empty() && application.rights == Rights::Full {
+            let hint = "--publish-only and --consume-as make narrower accounts";
+            report.lines.push(format!("note: {name} can discard the messages of every group; {hint}"));
+        }
         Ok(report)
     }
 
@@ -93,11 +103,8 @@ impl ExistingDeployment {
     pub(super) fn remove(mut self, name: &str) -> anyhow::Result<Report> {
         inputs::check_name(name)?;
         let users = &self.config.security.users;
-        // An operator may have taken the `KEYS` role away.
-        let is_application = |roles: &[Role]| {
-            roles.contains(&Role::Member) && roles.iter().all(|role| files::APPLICATION_ROLES.contains(role))
-        };
-        let position = users.iter().position(|user| user.username == name && is_application(&user.roles));
+        let is_application = |user: &UserConfig| user.roles.iter().all(|role| role.is_for_applications());
+        let position = users.iter().position(|user| user.username == name && is_application(user));
         let Some(position) = position else {
             return Err(UsageError::new(format!("rsc.toml has no application {name}")).into());
         };
@@ -146,7 +153,9 @@ impl ExistingDeployment {
     /// Describes each stream of another application that `application` could read and write in Redis.
     fn overlaps(&self, application: &Application) -> Vec<String> {
         let mut overlaps = Vec::new();
-        for user in self.config.security.users.iter().filter(|user| user.roles.contains(&Role::Member)) {
+        let has_application_role =
+            |user: &&UserConfig| user.roles.iter().any(|role| role.is_for_applications());
+        for user in self.config.security.users.iter().filter(has_application_role) {
             for theirs in user.streams.iter().flatten() {
                 let shared = application.streams.iter().filter(|stream| acl::share_keys(stream, theirs));
                 let owner = &user.username;
@@ -203,7 +212,8 @@ impl ExistingDeployment {
             action: Action::Replace { text },
         };
         let mut changes = Vec::from_iter(environment_file);
-        for (name, keyword) in [(REDIS_CONFIG_FILE, CONFIG_KEYWORD), (REDIS_USERS_FILE, COMMAND_KEYWORD)] {
+        let configs = redis_config_files().map(|name| (name, CONFIG_KEYWORD));
+        for (name, keyword) in configs.chain([(REDIS_USERS_FILE, COMMAND_KEYWORD)]) {
             let Some(text) = self.directory.read(name)? else { continue };
             change.check(&text, keyword, name)?;
             let edited = change.edit(&text, keyword);
@@ -247,15 +257,20 @@ impl ExistingDeployment {
         Servers::connect(&self.config, Some(password.trim_end().to_owned())).await
     }
 
-    /// Restores the permissions of `redis.conf`, which `CONFIG REWRITE` makes readable by everyone.
+    /// Restores the permissions of the servers' files, which `CONFIG REWRITE` makes readable by everyone.
     fn keeping_redis_config_private<T>(&self, update: impl FnOnce() -> T) -> T {
-        let path = self.directory.join(REDIS_CONFIG_FILE);
-        let before = path.metadata();
+        let paths = redis_config_files().map(|name| self.directory.join(name));
+        let existing: Vec<_> = paths.filter_map(|path| Some((path.metadata().ok()?, path))).collect();
         let result = update();
-        if let Ok(before) = before {
+        for (before, path) in existing {
             // This fails only if Redis has taken the file over as another user.
             let _ = fs::set_permissions(&path, before.permissions());
         }
         result
     }
+}
+
+/// Returns the names that the configuration files of the Redis servers can have.
+fn redis_config_files() -> impl Iterator<Item = &'static str> {
+    std::iter::once(REDIS_CONFIG_FILE).chain(sentinel::SERVER_FILES)
 }

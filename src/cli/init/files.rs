@@ -12,8 +12,10 @@ use super::acl::{self, Permissions};
 use super::certificates;
 use super::directory::{Action, FileChange};
 use super::inputs::{self, Addresses, Application, Endpoint};
+use super::rights::Rights;
+use super::sentinel::{self, Replication};
 use crate::auth::passwords;
-use crate::config::{Config, RedisConfig, RedisMode, Role};
+use crate::config::{Config, RedisConfig, RedisMode};
 
 pub(super) const CONFIG_FILE: &str = "rsc.toml";
 pub(super) const COORDINATOR_CA_FILE: &str = "coordinator-ca.crt";
@@ -86,7 +88,7 @@ pub(super) fn generate(
         admin: Permissions::admin()?.user_rules(streams, 0, &secrets.redis_admin),
         rsc: Permissions::coordinator()?.user_rules(streams, database, &secrets.redis_rsc),
         app_name: inputs::redis_user(&rsc_name, &application.name),
-        app: Permissions::application()?.user_rules(streams, database, &secrets.redis_app),
+        app: Permissions::application(&application.rights)?.user_rules(streams, database, &secrets.redis_app),
         rsc_name,
     };
     let hosts = |servers: &[Endpoint]| servers.iter().map(Endpoint::server_name).collect();
@@ -104,19 +106,18 @@ pub(super) fn generate(
         login_variables(&application.name, &secrets.app),
         redis_variables(&redis_section, &users.app_name, &secrets.redis_app),
     ];
-    let redis_config = redis_config(directory, addresses, &users)?;
     let mut files = vec![
         private(CONFIG_FILE, "configuration of every coordinator", config),
         public("coordinator.crt", "certificate of the coordinators", coordinator.certificate),
         private("coordinator.key", "its private key", coordinator.key),
         public(COORDINATOR_CA_FILE, "its CA, for all clients", coordinator.ca),
-        private(REDIS_CONFIG_FILE, "configuration of a new Redis server", redis_config),
-        private(REDIS_USERS_FILE, "commands that add the users to an existing one", user_commands(&users)),
+        private(REDIS_USERS_FILE, "commands that add the users to an existing Redis", user_commands(&users)),
         private(OPERATOR_FILE, "environment for admin commands", operator_environment.concat()),
         private(FIRST_APP_FILE, APP_PURPOSE, app_environment.concat()),
-        private(REDIS_ADMIN_FILE, "password of the user admin in redis.conf", secrets.redis_admin),
+        private(REDIS_ADMIN_FILE, "password of the user admin of a new Redis", secrets.redis_admin),
         private("prometheus.password", "password of the user prometheus", secrets.prometheus),
     ];
+    files.extend(server_files(directory, addresses, &users)?);
     if addresses.has_redis_tls() {
         let redis = certificates::generate("Redis", hosts(&addresses.redis))
             .context("failed to generate the certificate for Redis")?;
@@ -133,16 +134,16 @@ fn hash(password: &str) -> anyhow::Result<String> {
     passwords::hash(password).map_err(|error| anyhow::anyhow!("cannot hash a password: {error}"))
 }
 
-/// The roles of an application, which publishes and consumes.
-pub(super) const APPLICATION_ROLES: [Role; 2] = [Role::Member, Role::Keys];
-
 /// Returns the application's entry for `security.users`.
 pub(super) fn member(application: &Application, password: &str) -> anyhow::Result<Table> {
     let mut user = Table::new();
     user.insert("username", value(&application.name));
     user.insert("password", value(hash(password)?));
-    user.insert("roles", value(Array::from_iter(APPLICATION_ROLES.map(Role::name))));
+    user.insert("roles", value(Array::from_iter(application.rights.roles().iter().map(|role| role.name()))));
     user.insert("streams", value(Array::from_iter(&application.streams)));
+    if let Rights::ConsumeAs(group) = &application.rights {
+        user.insert("group", value(group));
+    }
     Ok(user)
 }
 
@@ -159,8 +160,10 @@ fn coordinator_config(
     let remote = coordinators.iter().find(|coordinator| !coordinator.is_loopback());
     let listen = remote.or(coordinators.first()).context("no coordinator URL")?.listen_address();
     let mode = redis_mode.name();
-    let master =
-        sentinel_master.as_ref().map(|name| format!("sentinel-master = \"{name}\"\n")).unwrap_or_default();
+    let sentinel_settings = match sentinel_master {
+        Some(name) => format!("sentinel-master = \"{name}\"\nwait-replicas = 1\n"),
+        None => String::new(),
+    };
     let urls: Vec<String> = redis.iter().map(Endpoint::to_string).collect();
     let redis_tls =
         if addresses.has_redis_tls() { "\n[redis.tls]\nca-file = \"redis-ca.crt\"\n" } else { "" };
@@ -183,7 +186,7 @@ deployment-id = "{deployment_id}"
 
 [redis]
 mode = "{mode}"
-{master}urls = {urls:?}
+{sentinel_settings}urls = {urls:?}
 username = "{redis_user}"
 password = "{redis_rsc}"
 {redis_tls}
@@ -209,17 +212,47 @@ roles = ["MONITOR"]
     ))
 }
 
-fn redis_config(directory: &str, addresses: &Addresses, users: &RedisUsers) -> anyhow::Result<String> {
-    let first = addresses.redis.first().context("no Redis URL")?;
-    // Sentinels have their own ports.
-    let port = if addresses.redis_mode == RedisMode::Sentinel { inputs::REDIS_PORT } else { first.port };
-    let bind = if addresses.redis.iter().all(Endpoint::is_loopback) { "127.0.0.1 -::1" } else { "* -::*" };
-    let is_cluster = addresses.redis_mode == RedisMode::Cluster;
-    let listener = if addresses.has_redis_tls() {
-        tls_listener(directory, port, is_cluster)
-    } else {
-        format!("port {port}\n")
+/// Returns the configuration of new Redis servers, and of their sentinels.
+fn server_files(
+    directory: &str,
+    addresses: &Addresses,
+    users: &RedisUsers,
+) -> anyhow::Result<Vec<FileChange>> {
+    const SERVER_PURPOSE: &str = "configuration of a new Redis server";
+    let Some(master_name) = &addresses.sentinel_master else {
+        let port = addresses.redis.first().context("no Redis URL")?.port;
+        let config = redis_config(directory, addresses, users, port);
+        return Ok(vec![private(REDIS_CONFIG_FILE, SERVER_PURPOSE, config)]);
     };
+    let servers = sentinel::servers(addresses);
+    let Some(master) = servers.first() else { return Ok(Vec::new()) };
+    let replication = Replication {
+        master_name,
+        master,
+        quorum: addresses.redis.len() / 2 + 1,
+        replica_password: secret(),
+        sentinel_password: secret(),
+        admin_password: secret(),
+    };
+    let mut files = Vec::new();
+    // Each file is complete, because Redis would repeat the users of an included file when it rewrites.
+    for server in &servers {
+        let common = redis_config(directory, addresses, users, server.port);
+        files.push(private(server.file, SERVER_PURPOSE, common + &replication.server_settings(server)));
+    }
+    for (index, endpoint) in addresses.redis.iter().enumerate() {
+        let config =
+            listener(directory, addresses, endpoint.port) + &replication.sentinel_settings(endpoint)?;
+        files.push(private(&sentinel::config_file(index), "configuration of a new sentinel", config));
+    }
+    let purpose = "password of their user sentinel-admin";
+    files.push(private("sentinel-admin.password", purpose, replication.admin_password));
+    Ok(files)
+}
+
+fn redis_config(directory: &str, addresses: &Addresses, users: &RedisUsers, port: u16) -> String {
+    let listener = listener(directory, addresses, port);
+    let is_cluster = addresses.redis_mode == RedisMode::Cluster;
     let cluster = if is_cluster { "cluster-enabled yes\n" } else { "" };
     // Redis has 16 databases by default.
     let databases = match addresses.database() {
@@ -235,9 +268,8 @@ fn redis_config(directory: &str, addresses: &Addresses, users: &RedisUsers) -> a
     } else {
         format!("user {rsc_name} {rsc}")
     };
-    Ok(format!(
-        "bind {bind}
-{listener}{cluster}{databases}
+    format!(
+        "{listener}{cluster}{databases}
 appendonly yes
 # Leave room for a second copy of the data, which Redis can need while it saves.
 maxmemory 1gb
@@ -249,7 +281,18 @@ user admin {admin}
 {coordinator}
 user {app_name} {app}
 "
-    ))
+    )
+}
+
+/// Returns the settings with which a server or a sentinel listens on `port`.
+fn listener(directory: &str, addresses: &Addresses, port: u16) -> String {
+    let bind = if addresses.redis.iter().all(Endpoint::is_loopback) { "127.0.0.1 -::1" } else { "* -::*" };
+    let ports = if addresses.has_redis_tls() {
+        tls_listener(directory, port, addresses.redis_mode == RedisMode::Cluster)
+    } else {
+        format!("port {port}\n")
+    };
+    format!("bind {bind}\n{ports}")
 }
 
 fn tls_listener(directory: &str, port: u16, is_cluster: bool) -> String {

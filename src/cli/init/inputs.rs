@@ -6,10 +6,12 @@
 use std::fmt;
 use std::net::IpAddr;
 
+use percent_encoding::percent_decode_str;
 use rsc_process::args::UsageError;
-use rsc_protocol::names::check_stream_prefix;
+use rsc_protocol::names::{check_consumer_group, check_stream_prefix};
 use url::{Position, Url};
 
+use super::rights::Rights;
 use super::{InitArguments, acl};
 use crate::config::{RedisConfig, RedisMode};
 
@@ -35,17 +37,26 @@ pub(super) fn directory(arguments: &InitArguments) -> Result<String, UsageError>
 pub(super) struct Application {
     pub(super) name: String,
     pub(super) streams: Vec<String>,
+    pub(super) rights: Rights,
 }
 
 impl Application {
-    /// Validates `--app` and `--stream` for coordinators that store their keys under `key_prefix`.
+    /// Validates the application's flags for coordinators that store their keys under `key_prefix`.
     pub(super) fn parse(arguments: &InitArguments, key_prefix: &str) -> Result<Self, UsageError> {
         let streams = arguments.streams.clone();
         streams.iter().try_for_each(|stream| check_stream(stream, key_prefix))?;
         let default_name = || streams.first().map(|stream| name_from_stream(stream));
         let name = arguments.app.clone().or_else(default_name).unwrap_or_default();
         check_name(&name)?;
-        Ok(Application { name, streams })
+        let rights = match &arguments.consume_as {
+            Some(group) => {
+                check_group(group)?;
+                Rights::ConsumeAs(group.clone())
+            }
+            None if arguments.publish_only => Rights::PublishOnly,
+            None => Rights::Full,
+        };
+        Ok(Application { name, streams, rights })
     }
 }
 
@@ -220,6 +231,14 @@ impl Endpoint {
         format!("{}:{}", self.host, self.port)
     }
 
+    /// Returns the decoded user and password of a sentinel's URL, if it has any.
+    pub(super) fn credentials(&self) -> Option<(String, Vec<u8>)> {
+        let (user, password) = self.login.strip_suffix('@')?.split_once(':')?;
+        let user = if user.is_empty() { "default" } else { user };
+        let user = percent_decode_str(user).decode_utf8_lossy().into_owned();
+        Some((user, percent_decode_str(password).collect()))
+    }
+
     /// Returns the host as a certificate names it.
     pub(super) fn server_name(&self) -> String {
         self.host.trim_matches(['[', ']']).to_owned()
@@ -252,7 +271,7 @@ impl fmt::Display for Endpoint {
     }
 }
 
-fn is_literal(text: &str, punctuation: &str) -> bool {
+pub(super) fn is_literal(text: &str, punctuation: &str) -> bool {
     let is_allowed = |character: char| character.is_ascii_alphanumeric() || punctuation.contains(character);
     !text.is_empty() && text.chars().all(is_allowed)
 }
@@ -269,6 +288,14 @@ fn check_stream(stream: &str, key_prefix: &str) -> Result<(), UsageError> {
         return Err(UsageError::new(format!("--stream {stream:?} {problem}")));
     }
     Ok(())
+}
+
+fn check_group(group: &str) -> Result<(), UsageError> {
+    if !is_literal(group, "-_.:") {
+        let rule = "may contain only ASCII letters, digits and -_.:";
+        return Err(UsageError::new(format!("--consume-as {group:?} {rule}")));
+    }
+    check_consumer_group(group).map_err(|error| UsageError::new(format!("--consume-as: {error}")))
 }
 
 #[cfg(test)]

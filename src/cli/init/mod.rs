@@ -7,6 +7,8 @@ mod directory;
 mod files;
 mod inputs;
 mod redis_users;
+mod rights;
+mod sentinel;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -24,6 +26,7 @@ use inputs::{Addresses, Application};
 /// Set up a secured deployment, or add an application to one.
 ///
 /// In a new directory, writes the configuration, certificates and accounts, and connects to nothing.
+/// Given three or more sentinels, it configures each, and a Redis server beside the first three.
 ///
 /// In a directory that has rsc.toml, adds an application with its own users, and writes NAME.env.
 /// It also updates the running Redis servers, as the user admin with redis-admin.password, or with
@@ -42,6 +45,13 @@ pub(crate) struct InitArguments {
     /// first stream]
     #[arg(long, value_name = "NAME")]
     app: Option<String>,
+    /// Let the application only publish [default: publish, and consume as any group]
+    #[arg(long, conflicts_with_all = ["consume_as", "remove"])]
+    publish_only: bool,
+    /// Let the application only consume, as the group with this name; in Redis, it can still
+    /// acknowledge another group's messages
+    #[arg(long, value_name = "NAME", conflicts_with = "remove")]
+    consume_as: Option<String>,
     /// Remove the application that --app names; its streams are kept
     #[arg(long, requires = "app")]
     #[arg(conflicts_with_all = ["streams", "coordinators", "redis_urls", "redis_mode", "sentinel_master"])]
@@ -109,15 +119,22 @@ fn create(directory: &str, arguments: &InitArguments) -> anyhow::Result<Vec<Stri
     let files = files::generate(directory, &addresses, &application)?;
     Directory::create(Path::new(directory))?.apply(&files)?;
 
-    let mut lines = vec![format!("wrote to {directory}, for the application {}:", application.name)];
+    let Application { name, rights, .. } = &application;
+    let mut lines = vec![format!("wrote to {directory}, for the application {name}, which may {rights}:")];
     lines.extend(describe(&files));
     if !addresses.has_redis_tls() {
         let exposure = "anyone on its network can read the messages and Redis passwords";
         lines.push(format!("\nnote: the connection to Redis is not encrypted; {exposure}"));
     }
+    let start_redis = if addresses.sentinel_master.is_some() {
+        lines.extend(sentinel::notes(&addresses).iter().map(|note| format!("\nnote: {note}")));
+        sentinel::start_commands(directory, &addresses).join("\n  ")
+    } else {
+        format!("redis-server {directory}/redis.conf --dir DATA_DIRECTORY")
+    };
     lines.push(format!(
         "\nnext:\n  \
-         redis-server {directory}/redis.conf --dir DATA_DIRECTORY\n    \
+         {start_redis}\n    \
          or, as the administrator of an existing Redis: redis-cli < {directory}/redis-users.txt\n  \
          rsc serve --config {directory}/rsc.toml\n  \
          set -a; . {directory}/operator.env; rsc health"
@@ -126,5 +143,5 @@ fn create(directory: &str, arguments: &InitArguments) -> anyhow::Result<Vec<Stri
 }
 
 fn describe(changes: &[FileChange]) -> Vec<String> {
-    changes.iter().map(|change| format!("  {:<20} {}", change.name, change.purpose)).collect()
+    changes.iter().map(|change| format!("  {:<23} {}", change.name, change.purpose)).collect()
 }

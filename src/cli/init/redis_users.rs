@@ -177,7 +177,7 @@ impl Servers {
                 is_complete = false;
             } else if let Err(error) = self.save(node).await {
                 lines.push(format!("updated Redis at {address}, but only until it restarts: {error}"));
-                lines.push("  give it the new redis.conf, or repeat the change in its own file".to_owned());
+                lines.push("  copy the changed user lines into its own configuration file".to_owned());
             } else {
                 lines.push(format!("updated and saved the users of Redis at {address}"));
             }

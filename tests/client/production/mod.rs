@@ -1,6 +1,6 @@
 //! The deployment of the production guide, with replicas, on one machine.
 //!
-//! Only the addresses, the passwords and `maxmemory` differ from the guide.
+//! Only the addresses and `maxmemory` differ from the guide.
 
 pub(crate) mod guide;
 pub(crate) mod service;
@@ -96,39 +96,34 @@ impl Production {
     fn generate(&self) {
         let init = self.block("--sentinel-master").replace("\\\n", " ");
         run(rsc().args(init.split_whitespace().skip(1)));
-        let section = format!("[redis]\n{}", self.block("wait-replicas = "));
-        let config = replace_line(&self.read("rsc.toml"), "[redis]", &section);
-        fs::write(self.path("rsc.toml"), config).unwrap();
     }
 
     fn start_redis(&self, root: &Path, index: usize) -> Service {
-        let mut config = self.read("redis.conf");
+        let mut config = self.server_config("redis", index);
         // The guide has this step for a server without ACL selectors.
         if crate::support::is_redis_6() {
             config = config.replace(['(', ')'], "");
         }
         config = replace_line(&config, "tls-port ", &format!("tls-port {}", self.redis_ports[index]));
         config = replace_line(&config, "maxmemory ", &format!("maxmemory {MAXMEMORY}"));
-        config += &self.block("min-replicas-to-write");
-        if index > 0 {
-            config += &format!("replicaof {HOST} {}\n", self.redis_ports[0]);
-        }
         start_redis_server(&root.join(format!("redis-{index}")), &config, &[])
     }
 
     fn start_sentinel(&self, root: &Path, index: usize) -> Service {
-        let listen = format!("bind {HOST}\ntls-port {}", self.sentinel_ports[index]);
-        let config = replace_line(&self.block("sentinel monitor"), "tls-port ", &listen);
+        let config = self.server_config("sentinel", index);
         start_redis_server(&root.join(format!("sentinel-{index}")), &config, &["--sentinel"])
     }
 
+    /// Returns a generated file, in which the first master has this deployment's port.
+    fn server_config(&self, kind: &str, index: usize) -> String {
+        let config = self.read(&format!("{kind}-{}.conf", index + 1));
+        config.replace(&format!("{HOST} 6379"), &format!("{HOST} {}", self.redis_ports[0]))
+    }
+
     /// Returns a block of the guide with this deployment's addresses and directory.
-    ///
-    /// The guide's placeholders for passwords serve as the passwords.
     pub(crate) fn block(&self, part: &str) -> String {
         let mut text = guide::block(part).replace("/etc/rsc", self.directory.to_str().unwrap());
-        text = text.replace("THIS_HOST", HOST);
-        text = text.replace(&format!("{} 6379", GUIDE_HOSTS[0]), &format!("{HOST} {}", self.redis_ports[0]));
+        text = text.replace("$LOOKUP_PASSWORD", "lookup");
         for (host, port) in GUIDE_HOSTS.iter().zip(self.sentinel_ports) {
             text = text.replace(&format!("{host}:26379"), &format!("{HOST}:{port}"));
         }
@@ -236,10 +231,14 @@ impl Production {
         String::from_utf8(cli.args(command).output().unwrap().stdout).unwrap()
     }
 
+    fn sentinel_cli(&self, port: u16, command: &[&str]) -> String {
+        self.redis_cli(port, "sentinel-admin", &self.read("sentinel-admin.password"), command)
+    }
+
     /// Sends `SENTINEL FAILOVER` to a sentinel. Returns its reply if it refuses.
     pub(crate) fn request_failover(&self, sentinel: usize) -> Result<(), String> {
         let command = ["SENTINEL", "FAILOVER", "rsc"];
-        let reply = self.redis_cli(self.sentinel_ports[sentinel], "default", "ADMIN_PASSWORD", &command);
+        let reply = self.sentinel_cli(self.sentinel_ports[sentinel], &command);
         if reply.trim() == "OK" { Ok(()) } else { Err(reply) }
     }
 
@@ -248,7 +247,7 @@ impl Production {
     /// A sentinel that still remembers a replica as a master demotes it at once if another one promotes it.
     pub(crate) fn sentinels_know_both_replicas(&self) -> bool {
         self.sentinel_ports.iter().all(|port| {
-            let reply = self.redis_cli(*port, "default", "ADMIN_PASSWORD", &["SENTINEL", "REPLICAS", "rsc"]);
+            let reply = self.sentinel_cli(*port, &["SENTINEL", "REPLICAS", "rsc"]);
             reply.matches("role-reported\nslave\n").count() == 2
                 && reply.matches("master-link-status\nok\n").count() == 2
         })

@@ -99,6 +99,8 @@ fn a_refused_change_leaves_every_file_alone() {
         ("--stream mail --redis-url rediss://elsewhere", "--redis-url differs"),
         ("--stream mail --redis-url rediss://127.0.0.1:1/1", "--redis-url differs"),
         ("--stream mail --coordinator https://elsewhere", "--coordinator differs"),
+        ("--stream mail --consume-as *", "may contain only"),
+        ("--stream mail --consume-as a --publish-only", "cannot be used with"),
         ("--app operator --remove", "is reserved"),
         ("--app mail --remove", "no application mail"),
     ] {
@@ -133,6 +135,18 @@ fn every_application_gets_the_sentinels() {
     let expected = format!("RSC_REDIS_URL={urls}\nRSC_REDIS_MODE=sentinel\nRSC_REDIS_SENTINEL_MASTER=main\n");
     for name in ["app.env", "mail.env"] {
         assert!(deployment.files()[name].contains(&expected), "{name}");
+    }
+}
+
+#[test]
+fn every_replica_gets_a_new_application() {
+    let urls = "redis://127.0.0.1:1,redis://127.0.0.1:2,redis://127.0.0.1:3";
+    let redis = format!("--redis-mode sentinel --sentinel-master main --redis-url {urls}");
+    let deployment = Deployment::new(&format!("--coordinator https://localhost {redis}"));
+    // Each name is the other's placeholder in users.acl.
+    deployment.init(0, "--stream billing --consume-as order-events");
+    for name in ["redis-1.conf", "redis-2.conf", "redis-3.conf"] {
+        assert!(deployment.files()[name].contains("(~billing:order-events:dlq +xadd)"), "{name}");
     }
 }
 

@@ -54,16 +54,23 @@ count_messages() {
 
 # Publishes $1 messages, and waits until they have been acknowledged and trimmed.
 publish_and_drain() {
-  as app rsc produce order-events --count "$1"
+  as shop rsc produce order-events --count "$1"
   eventually '^0$' count_messages
 }
 
 # A consumer keeps its shards for a while without any coordinator, but needs one to get a shard back.
 expect_new_grants() {
-  as operator rsc pause order-events trial --reason test --yes
-  eventually PAUSED as operator rsc describe order-events trial
-  as operator rsc resume order-events trial --reason test --yes
+  as operator rsc pause order-events billing --reason test --yes
+  eventually PAUSED as operator rsc describe order-events billing
+  as operator rsc resume order-events billing --reason test --yes
   publish_and_drain 60
+}
+
+# Waits until both coordinators have reloaded their users $1 times. An earlier login would count
+# against the rate limit.
+expect_reloads() {
+  kill -HUP "$(jobs -p %2)" "$second_coordinator"
+  eventually "^$((2 * $1))\$" grep -c 'reloaded.*users' ~/coordinators.log
 }
 
 # The only change of configuration: retention runs every second instead of every ten.
@@ -96,22 +103,39 @@ expect '^ready' rsc config probe --config ~/rsc/rsc.toml
 expect 'not ready' rsc config probe --config ~/rsc/rsc.toml --listen 127.0.0.1:1
 
 step 5
-expect 'is the default' rsc retention order-events
+expect 'is the default' rsc retention rsc-trial
 
 step 6
+trial_consumer=$!
 expect 'denied|403|FORBIDDEN' rsc create payment-events
 # The password is not sent to a URL that the environment file does not list.
-expect 'rsc login' rsc lag order-events trial --coordinator "https://localhost:$first_port/"
+expect 'rsc login' rsc lag order-events billing --coordinator "https://localhost:$first_port/"
 # A flag overrides RSC_USER.
 expect 'token .*rejected' rsc groups --token wrong
 
-eventually bad as operator rsc dlq list order-events trial
+eventually bad as operator rsc dlq list rsc-trial trial
 as operator step 7
 expect 'error: 0, warning: 0, unknown: 0' rsc doctor --config ~/rsc/rsc.toml
 
-dead_letter=$(admin XRANGE order-events:trial:dlq - + | head -n 1)
-as operator rsc dlq redrive order-events trial --all --reason test --yes
-eventually '^[0-9]+-[0-9]+$' admin XRANGE order-events:trial:dlq "($dead_letter" +
+kill "$trial_consumer"
+wait "$trial_consumer"
+as operator step 8
+expect '^0$' admin EXISTS rsc-trial:0 rsc-trial:trial:dlq
+as operator step Run
+expect '^0$' count_messages
+
+# From here on, the publisher and the consumer have narrow accounts.
+expect 'updated and saved' rsc init ~/rsc --stream order-events --app shop --publish-only
+expect_reloads 1
+expect 'updated and saved' rsc init ~/rsc --stream order-events --app billing --consume-as billing
+expect_reloads 2
+set -a; . ~/rsc/billing.env; set +a
+rsc consume order-events billing --discard --retry-for 1s --fail-key bad &
+printf 'bad\tinvoice\n' | as shop rsc produce order-events
+eventually '^1 dead letter' as billing rsc dlq list order-events billing --key bad
+dead_letter=$(admin XRANGE order-events:billing:dlq - + | head -n 1)
+as billing rsc dlq redrive order-events billing --key bad --reason test --yes
+eventually '^[0-9]+-[0-9]+$' admin XRANGE order-events:billing:dlq "($dead_letter" +
 
 as operator rsc retention order-events --window 0s --reason test --yes
 as operator rsc scale order-events 10 --reason test --yes
@@ -122,8 +146,7 @@ expect '^[1-9][0-9]*-[0-9]+$' admin XINFO STREAM order-events:9
 expect 'updated and saved' rsc init ~/rsc --stream mail
 [ -n "$(find ~/rsc/redis.conf -perm 600)" ] || fail "others can read the rewritten redis.conf"
 as operator rsc create mail send --shards 1
-# Logging in before both coordinators know the user would count against the rate limit.
-eventually '^2$' grep -c 'reloaded.*users' ~/coordinators.log
+expect_reloads 3
 as mail rsc produce mail --count 1
 as mail rsc consume mail send --discard --count 1
 
@@ -138,6 +161,11 @@ expect_new_grants
 [ -z "$(admin ACL LOG)" ] || fail "Redis denied a command: $(admin ACL LOG)"
 
 expect NOPERM redis_as ~/rsc/mail.env XADD order-events:0 MAXLEN 0 '*' a b
+expect NOPERM redis_as ~/rsc/shop.env XRANGE order-events:0 - +
+expect NOPERM redis_as ~/rsc/billing.env XADD order-events:0 '*' a b
+expect NOPERM redis_as ~/rsc/billing.env XRANGE order-events:other:dlq - +
+expect NOPERM redis_as ~/rsc/billing.env HGET 'order-events:{order-events:0}:x:billing:mailbox' a
+expect 'only the group' as billing rsc retry order-events other --key bad --yes
 
 # A second deployment has the same stream in another database, and users of its own.
 step Staging
@@ -162,6 +190,7 @@ expect 'another deployment' timeout 30 rsc serve --config ~/staging/rsc.toml --l
   --redis-url "rediss://localhost:$redis_port"
 
 expect 'updated and saved' rsc init ~/rsc --stream order-events --app orders-2
+expect 'updated and saved' rsc init ~/rsc --app shop --remove
 cp ~/rsc/app.env ~/removed.env
 expect 'updated and saved' rsc init ~/rsc --app order-events --remove
 expect WRONGPASS redis_as ~/removed.env PING
@@ -175,7 +204,7 @@ admin SHUTDOWN || true
 wait "$redis_server"
 step 3
 eventually '^60$' count_messages
-eventually '^[1-9][0-9]*$' admin HLEN 'redis-stream:coord:{order-events:trial}:metadata'
+eventually '^[1-9][0-9]*$' admin HLEN 'redis-stream:coord:{order-events:billing}:metadata'
 expect '^0$' redis_as ~/rsc/mail.env XACK mail:0 send 1-1
 eventually 'status 200' get "$second_port/readyz"
 expect '^OK' redis_as ~/staging/app.env SELECT 1
