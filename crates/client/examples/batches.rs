@@ -1,7 +1,7 @@
 //! A consumer that handles up to 25 messages per call, as for a bulk insert. Ctrl-C stops it.
 //!
 //! ```text
-//! cargo run --example batches -- orders billing
+//! cargo run --example batches -- order-events billing
 //! ```
 //!
 //! Arguments: `[STREAM] [GROUP] [COORDINATOR_URL] [REDIS_URL]`. `README.md` shows how to create the
@@ -30,7 +30,7 @@ async fn insert(batch: Vec<Message>) -> Result<(), BoxError> {
 async fn main() -> Result<(), BoxError> {
     let mut arguments = std::env::args().skip(1);
     let mut argument = |default: &str| arguments.next().unwrap_or_else(|| default.to_owned());
-    let stream = argument("orders");
+    let stream = argument("order-events");
     let group = argument("billing");
     let coordinator = argument("http://127.0.0.1:8080");
     let redis = argument("redis://127.0.0.1:6379");

@@ -1,7 +1,7 @@
 //! A consumer that prints the messages it receives. Ctrl-C releases its shards and exits.
 //!
 //! ```text
-//! cargo run --example consume -- orders billing
+//! cargo run --example consume -- order-events billing
 //! ```
 //!
 //! Arguments: `[STREAM] [GROUP] [COORDINATOR_URL] [REDIS_URL]`. `README.md` shows how to create the
@@ -16,7 +16,7 @@ use rsc_client::consumer::{BoxError, Consumer, Message, Shard};
 async fn main() -> Result<(), BoxError> {
     let mut arguments = std::env::args().skip(1);
     let mut argument = |default: &str| arguments.next().unwrap_or_else(|| default.to_owned());
-    let stream = argument("orders");
+    let stream = argument("order-events");
     let group = argument("billing");
     let coordinator = argument("http://127.0.0.1:8080");
     let redis = argument("redis://127.0.0.1:6379");
@@ -28,6 +28,7 @@ async fn main() -> Result<(), BoxError> {
         .on_assigned(|shard: Shard| async move { println!("+ {}", shard.stream_key()) })
         .on_revoked(|shard: Shard| async move { println!("- {}", shard.stream_key()) })
         .on_lost(|shard: Shard| async move { println!("! {}", shard.stream_key()) })
+        // retry_for gives up order: after an hour, a key continues without its failing message.
         .retry_for(Duration::from_secs(60 * 60))
         .start(|message: Message| async move {
             println!("{} {} {} fields", message.stream_key(), message.id(), message.fields().len());

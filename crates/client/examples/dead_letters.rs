@@ -1,10 +1,10 @@
 //! A consumer that moves messages it cannot handle to the dead-letter stream. Ctrl-C stops it.
 //!
-//! Order 13 is dead-lettered at once, and `rsc dlq list orders billing` shows it with its error. Order
+//! Order 13 is dead-lettered at once, and `rsc dlq list order-events billing` shows it with its error. Order
 //! 42 fails twice and then succeeds, while the later orders of its key wait.
 //!
 //! ```text
-//! cargo run --example dead_letters -- orders billing
+//! cargo run --example dead_letters -- order-events billing
 //! ```
 //!
 //! Arguments: `[STREAM] [GROUP] [COORDINATOR_URL] [REDIS_URL]`. `README.md` shows how to create the
@@ -35,7 +35,7 @@ async fn charge(message: Message) -> Result<(), BoxError> {
 async fn main() -> Result<(), BoxError> {
     let mut arguments = std::env::args().skip(1);
     let mut argument = |default: &str| arguments.next().unwrap_or_else(|| default.to_owned());
-    let stream = argument("orders");
+    let stream = argument("order-events");
     let group = argument("billing");
     let coordinator = argument("http://127.0.0.1:8080");
     let redis = argument("redis://127.0.0.1:6379");
@@ -44,6 +44,7 @@ async fn main() -> Result<(), BoxError> {
         .redis(redis)
         .stream(stream)
         .group(group)
+        // retry_for gives up order: after an hour, a key continues without its failing message.
         .retry_for(Duration::from_secs(60 * 60))
         .start(charge)
         .await?;

@@ -5,7 +5,7 @@
 //! The example waits for an unprocessed message, and then ends by itself.
 //!
 //! ```text
-//! cargo run --example fencing -- orders billing
+//! cargo run --example fencing -- order-events billing
 //! ```
 //!
 //! Arguments: `[STREAM] [GROUP] [COORDINATOR_URL] [REDIS_URL]`. `README.md` shows how to create the
@@ -41,7 +41,7 @@ async fn write(database: &mut MultiplexedConnection, table: &str, message: &Mess
 async fn main() -> Result<(), BoxError> {
     let mut arguments = std::env::args().skip(1);
     let mut argument = |default: &str| arguments.next().unwrap_or_else(|| default.to_owned());
-    let stream = argument("orders");
+    let stream = argument("order-events");
     let group = argument("billing");
     let coordinator = argument("http://127.0.0.1:8080");
     let redis = argument("redis://127.0.0.1:6379");

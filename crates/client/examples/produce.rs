@@ -1,7 +1,7 @@
 //! A producer that publishes 100 single messages and one batch.
 //!
 //! ```text
-//! cargo run --example produce -- orders
+//! cargo run --example produce -- order-events
 //! ```
 //!
 //! Arguments: `[STREAM] [COORDINATOR_URL] [REDIS_URL]`. `README.md` shows how to create the stream.
@@ -18,7 +18,7 @@ struct Order {
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut arguments = std::env::args().skip(1);
     let mut argument = |default: &str| arguments.next().unwrap_or_else(|| default.to_owned());
-    let stream = argument("orders");
+    let stream = argument("order-events");
     let coordinator = argument("http://127.0.0.1:8080");
     let redis = argument("redis://127.0.0.1:6379");
     let producer = Producer::builder().coordinator(coordinator).redis(redis).stream(stream).start().await?;

@@ -1,7 +1,7 @@
 //! A consumer that pulls messages in its own loop and settles each one. Ctrl-C stops it.
 //!
 //! ```text
-//! cargo run --example pull -- orders billing
+//! cargo run --example pull -- order-events billing
 //! ```
 //!
 //! Arguments: `[STREAM] [GROUP] [COORDINATOR_URL] [REDIS_URL]`. `README.md` shows how to create the
@@ -19,7 +19,7 @@ struct Order {
 async fn main() -> Result<(), BoxError> {
     let mut arguments = std::env::args().skip(1);
     let mut argument = |default: &str| arguments.next().unwrap_or_else(|| default.to_owned());
-    let stream = argument("orders");
+    let stream = argument("order-events");
     let group = argument("billing");
     let coordinator = argument("http://127.0.0.1:8080");
     let redis = argument("redis://127.0.0.1:6379");

@@ -4,7 +4,7 @@
 //! key keeps its order, and no delivery is counted.
 //!
 //! ```text
-//! cargo run --example rate_limit -- orders billing
+//! cargo run --example rate_limit -- order-events billing
 //! ```
 //!
 //! Arguments: `[STREAM] [GROUP] [COORDINATOR_URL] [REDIS_URL]`. `README.md` shows how to create the
@@ -55,7 +55,7 @@ async fn handle(limit: Arc<RateLimit>, message: Message) -> Result<(), BoxError>
 async fn main() -> Result<(), BoxError> {
     let mut arguments = std::env::args().skip(1);
     let mut argument = |default: &str| arguments.next().unwrap_or_else(|| default.to_owned());
-    let stream = argument("orders");
+    let stream = argument("order-events");
     let group = argument("billing");
     let coordinator = argument("http://127.0.0.1:8080");
     let redis = argument("redis://127.0.0.1:6379");

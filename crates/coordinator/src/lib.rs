@@ -5,7 +5,7 @@
 //! groups or does not need an actor, behind one handle per subject:
 //!
 //! ```text
-//! coordinator.resizes().scale("orders", None, request).await?;
+//! coordinator.resizes().scale("order-events", None, request).await?;
 //! ```
 //!
 //! A handle's fields are its dependencies. A function takes the narrowest of them that it can:

@@ -55,7 +55,7 @@ pub fn parse_original(stream_prefix: &str, value: &[u8]) -> Option<MessageRef> {
 pub mod dead_letter {
     use std::collections::BTreeSet;
 
-    /// The key of the shard that held the message, such as `orders:3`.
+    /// The key of the shard that held the message, such as `order-events:3`.
     pub const STREAM: &str = "rsc-stream";
     /// The message's ID in that shard.
     pub const ID: &str = "rsc-id";

@@ -137,7 +137,7 @@ pub fn candidates(entry: &str) -> Vec<GroupKey> {
     keys.map(|keys| keys.candidate_groups(entry)).unwrap_or_default()
 }
 
-/// The stream key of one shard, `{prefix}:{index}`, e.g. `orders:0` (protocol: "Terminology").
+/// The stream key of one shard, `{prefix}:{index}`, e.g. `order-events:0` (protocol: "Terminology").
 #[must_use]
 pub fn shard_key(stream_prefix: &str, shard_index: u32) -> String {
     format!("{stream_prefix}:{shard_index}")
@@ -164,13 +164,13 @@ pub fn mailbox_key(stream_prefix: &str, shard: u32, consumer_group: &str) -> Str
     format!("{stream_prefix}:{{{stream_prefix}:{shard}}}:{consumer_group}:mailbox")
 }
 
-/// The dead-letter stream of a group, such as `orders:billing:dlq`.
+/// The dead-letter stream of a group, such as `order-events:billing:dlq`.
 #[must_use]
 pub fn dead_letter_key(group: &GroupKey) -> String {
     format!("{}:{}:dlq", group.stream_prefix(), group.consumer_group())
 }
 
-/// The key pattern sent to producers, e.g. `orders:{shardIndex}` (protocol: "Producer routing").
+/// The key pattern sent to producers, e.g. `order-events:{shardIndex}` (protocol: "Producer routing").
 #[must_use]
 pub fn stream_key_pattern(stream_prefix: &str) -> String {
     format!("{stream_prefix}:{{shardIndex}}")

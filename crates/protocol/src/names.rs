@@ -134,7 +134,7 @@ impl GroupKey {
         check_addressable("consumerGroup", &self.consumer_group)
     }
 
-    /// The stream prefix, e.g. `orders`.
+    /// The stream prefix, e.g. `order-events`.
     #[must_use]
     pub fn stream_prefix(&self) -> &str {
         &self.stream_prefix

@@ -145,7 +145,7 @@ impl ConsumerBuilder {
         self
     }
 
-    /// Sets the stream prefix, such as `orders` for the shards `orders:0`, `orders:1` and so on.
+    /// Sets the stream prefix, such as `order-events` for the shards `order-events:0` and so on.
     pub fn stream(mut self, stream_prefix: impl Into<String>) -> Self {
         self.stream = stream_prefix.into();
         self
@@ -337,6 +337,9 @@ impl ConsumerBuilder {
     /// that the message spends behind its key, paused or [declined](struct@super::Declined) does not
     /// count, and a handoff can only make it longer. A message that crashes the process is dead-lettered
     /// sooner, after five crashes in a row, if other messages succeed meanwhile (protocol: "Crashes").
+    ///
+    /// This gives up order, because the key continues without the message. Leave it unset if the handler
+    /// builds state from a key's history. A bad or fatal message then needs an alert and a skip.
     ///
     /// The time applies to each message in turn. With an hour, a key that always fails gets 24 dead letters a
     /// day, and its backlog keeps growing.

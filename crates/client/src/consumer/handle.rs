@@ -455,8 +455,8 @@ impl Shard {
     /// use rsc_client::FencingToken;
     /// use rsc_client::consumer::Shard;
     ///
-    /// let shard = Shard::new("orders", 3, FencingToken(1));
-    /// assert_eq!(shard.stream_key(), "orders:3");
+    /// let shard = Shard::new("order-events", 3, FencingToken(1));
+    /// assert_eq!(shard.stream_key(), "order-events:3");
     /// ```
     #[must_use]
     pub fn new(stream_prefix: &str, index: u32, fencing_token: impl Into<Option<FencingToken>>) -> Self {
@@ -475,7 +475,7 @@ impl Shard {
         self.index
     }
 
-    /// Returns the shard's stream key, such as `orders:3`.
+    /// Returns the shard's stream key, such as `order-events:3`.
     #[must_use]
     pub fn stream_key(&self) -> &str {
         &self.stream_key

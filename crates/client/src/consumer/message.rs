@@ -144,7 +144,7 @@ impl Message {
         self.lease.index
     }
 
-    /// Returns the shard's stream key, such as `orders:3`.
+    /// Returns the shard's stream key, such as `order-events:3`.
     #[must_use]
     pub fn stream_key(&self) -> &str {
         &self.lease.stream_key

@@ -5,7 +5,7 @@
 //!
 //! # async fn run() -> Result<(), BoxError> {
 //! let consumer = Consumer::builder()
-//!     .stream("orders")
+//!     .stream("order-events")
 //!     .group("billing")
 //!     .start(|message: Message| async move {
 //!         println!("{} {}", message.stream_key(), message.parse::<serde_json::Value>()?);

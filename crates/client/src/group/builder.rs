@@ -85,7 +85,7 @@ impl GroupBuilder {
         self
     }
 
-    /// Sets the stream prefix, such as `orders`.
+    /// Sets the stream prefix, such as `order-events`.
     pub fn stream(mut self, prefix: impl Into<String>) -> Self {
         self.stream = prefix.into();
         self

@@ -4,7 +4,7 @@
 //! use rsc_client::group::{GroupBuilder, KeyState, SkipOptions};
 //!
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
-//! let group = GroupBuilder::from_env()?.stream("webhooks").group("dispatch").build()?;
+//! let group = GroupBuilder::from_env()?.stream("webhook-events").group("dispatch").build()?;
 //! if group.key_status("acme").await?.state == KeyState::Failing {
 //!     group.skip("acme", SkipOptions { backlog: true, ..SkipOptions::default() }).await?;
 //! }

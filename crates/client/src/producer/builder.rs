@@ -122,7 +122,7 @@ impl ProducerBuilder {
         self
     }
 
-    /// Sets the stream prefix, such as `orders`.
+    /// Sets the stream prefix, such as `order-events`.
     pub fn stream(mut self, prefix: impl Into<String>) -> Self {
         self.stream = prefix.into();
         self

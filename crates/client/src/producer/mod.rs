@@ -10,7 +10,7 @@
 //!
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
 //! let producer = Producer::builder()
-//!     .stream("orders")
+//!     .stream("order-events")
 //!     .start()
 //!     .await?;
 //! let published = producer.publish("customer-7", &Order { amount: 12 }).await?;

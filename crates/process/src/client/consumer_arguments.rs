@@ -47,7 +47,7 @@ pub struct ConsumerArguments {
     /// handler's work can outlive the process
     #[arg(long, help_heading = CONSUMING)]
     pub no_will: bool,
-    /// Move a message to STREAM:GROUP:dlq once it has been failing for this long, such as 1h
+    /// Give up order: move a message to STREAM:GROUP:dlq after failing for this long, such as 1h
     /// [default: no limit]
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration, help_heading = FAILURES)]
     retry_for: Option<Duration>,
