@@ -5,7 +5,7 @@ use rsc_protocol::GroupKey;
 use rsc_protocol::hash::key_hash;
 use rsc_protocol::key_list::{KeyPage, page_field, page_of};
 use rsc_protocol::key_operations::LATE_AFTER_MS;
-use rsc_protocol::key_requests::{KeyRequest, MAX_REQUESTS_BYTES, parse_requests};
+use rsc_protocol::key_requests::{BacklogRequest, Disposal, KeyRequest, MAX_REQUESTS_BYTES, parse_requests};
 use rsc_protocol::keys::{fence_key, mailbox_key, shard_key};
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::pending::{MAX_REPORT_BYTES, ShardReport};
@@ -74,11 +74,18 @@ impl PendingMessages for RedisStore {
         let stream = shard_key(group.stream_prefix(), shard);
         let mailbox = mailbox_key(group.stream_prefix(), shard, group.consumer_group());
         let page = page_field(page_of(Some(key_hash(key))));
+        let example = BacklogRequest {
+            key: key.to_vec(),
+            last_id: EntryId::MIN,
+            disposal: Disposal::Discard,
+            cancels_call: false,
+        };
         let arguments = [
             group.consumer_group().to_owned(),
             MAX_REPORT_BYTES.to_string(),
             page,
             LATE_AFTER_MS.to_string(),
+            KeyRequest::SkipBacklog(example).to_string(),
         ];
         let arguments = arguments.each_ref().map(String::as_bytes);
         let reply = self
@@ -89,7 +96,7 @@ impl PendingMessages for RedisStore {
         rows.retain(|row| row.is_key(key));
         let requests = parse_requests(&String::from_utf8_lossy(&bytes(requests)?));
         let backlog_requests = requests.into_iter().filter_map(|request| match request {
-            KeyRequest::SkipBacklog(backlog) if backlog.key == key => Some(backlog),
+            KeyRequest::SkipBacklog(backlog) => Some(backlog),
             _ => None,
         });
         Ok(KeyView {

@@ -79,9 +79,9 @@ const CONSUMER_CASES: &[Case] = &[
     ("OverdueKeyFreed", "overdue-key-waits", NoFaults, 1_002),
     ("SkipsLaterMessages", "handled-before-acknowledged", NoFaults, 1_000),
     ("SkipsRunningMessage", "skip-waits", NoFaults, 1_019),
-    ("CancelsOtherKeys", "cancel-has-cause", NoFaults, 1_000),
-    ("CancelledSuccessCounts", "handled-before-acknowledged", NoFaults, 1_000),
-    ("CancelIgnored", "cancel-is-followed", NoFaults, 1_000),
+    ("CancelsOtherKeys", "cancel-has-cause", NoFaults, 1_010),
+    ("CancelledSuccessCounts", "handled-before-acknowledged", NoFaults, 1_005),
+    ("CancelIgnored", "cancel-is-followed", NoFaults, 1_005),
     ("UnlistedKeysNotReported", "waiting-key-is-not-ok", NoFaults, 1_000),
 ];
 

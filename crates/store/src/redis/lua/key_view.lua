@@ -1,9 +1,9 @@
 -- Reads what a shard has on one key (protocol: "Key status"). It writes nothing.
 -- Follows key_list.lua, large.lua and requests.lua.
 -- ARGV: 2 the size limit of a report, 3 the field of the key's page, 4 the age in milliseconds from which a
--- waiting message is late
+-- waiting message is late, 5 any request to skip the key's backlog
 -- Returns { report, page, the pending IDs on that page, the newest pending ID or nil, the open requests
--- to skip a backlog, the time until which waiting messages are late, the first late unread ID or nil }.
+-- to skip its backlog, the time until which waiting messages are late, the first late unread ID or nil }.
 -- A report that is missing or too large is ''.
 local report = mailbox_field('report')
 if #report > tonumber(ARGV[2]) then
@@ -23,9 +23,14 @@ for id in string.gmatch(page, '"(%d+%-%d+)"') do
 end
 local newest_pending = cursor and page ~= '' and redis.call('XPENDING', shard, group)[3]
 
+local function backlog_key(request)
+  return string.match(request, '^skip:[^:]+:([^:]*)') or string.match(request, '^discard:[^:]+:([^:]*)')
+end
+
+local wanted_key = backlog_key(ARGV[5])
 local backlog_requests = {}
 for request in string.gmatch(stored_requests(), '[^ ]+') do
-  if (string.find(request, '^skip:') or string.find(request, '^discard:')) and is_open(request) then
+  if backlog_key(request) == wanted_key and is_open(request) then
     backlog_requests[#backlog_requests + 1] = request
   end
 end
