@@ -36,6 +36,17 @@ export interface RunOptions {
 export interface BatchOptions extends RunOptions {
   /** The most messages in one call (100). */
   maxMessages?: number;
+  /**
+   * Whether each call gets the waiting messages of only one key, as far as `maxMessages` and the memory limits
+   * allow. `concurrency` is then 16 by default. It cannot be combined with shard order. Default: `false`.
+   */
+  perKey?: boolean;
+}
+
+/** The batches that a handler takes. */
+interface Batches {
+  maxMessages: number;
+  perKey: boolean;
 }
 
 /** The result of stopping a consumer. */
@@ -73,12 +84,12 @@ export class Consumer<T = unknown> implements AsyncDisposable {
    * `RejectedError` if the coordinator rejects it, and `SidecarError` if the child process dies.
    */
   async run(handler: Handler<T>, { handleSignals = true }: RunOptions = {}): Promise<StopReport> {
-    return this.#run(handler, (messages) => messages[0]!, { handleSignals });
+    return this.#run(handler, (messages) => messages[0]!, handleSignals);
   }
 
   /**
    * Like {@link run}, but passes up to `maxMessages` available messages to each call. It does not wait for a
-   * batch to fill. One call runs at a time, unless `concurrency` is set.
+   * batch to fill. One call runs at a time, unless `concurrency` or `perKey` is set.
    *
    * Messages with the same key are in order, and all share one `signal`. If a batch fails, it is halved until
    * the faulty messages are alone, and only those are retried after a delay or dead-lettered.
@@ -86,13 +97,17 @@ export class Consumer<T = unknown> implements AsyncDisposable {
   async runBatches(handler: BatchHandler<T>, options: BatchOptions = {}): Promise<StopReport> {
     if (typeof options !== "object")
       throw new TypeError("options must be an object, such as { maxMessages: 500 }");
-    const { maxMessages = DEFAULT_MAX_MESSAGES, handleSignals = true, ...unknown } = options;
+    const { maxMessages = DEFAULT_MAX_MESSAGES, perKey = false, handleSignals = true, ...unknown } = options;
     rejectUnknown(unknown);
     if (typeof maxMessages !== "number") throw new TypeError("maxMessages must be a number");
     if (!Number.isSafeInteger(maxMessages) || maxMessages < 1) {
       throw new ConfigError("maxMessages must be a positive integer");
     }
-    return this.#run(handler, (messages) => messages, { handleSignals, maxMessages });
+    if (typeof perKey !== "boolean") throw new TypeError("perKey must be a boolean");
+    if (perKey && this.#options.order === "shard") {
+      throw new ConfigError('perKey cannot be combined with order: "shard"');
+    }
+    return this.#run(handler, (messages) => messages, handleSignals, { maxMessages, perKey });
   }
 
   /** Starts a graceful shutdown, which ends {@link run}. A handler may call it. */
@@ -125,7 +140,8 @@ export class Consumer<T = unknown> implements AsyncDisposable {
   #run<Handled extends Message<T> | Message<T>[]>(
     handler: (handled: Handled) => unknown,
     toArgument: (messages: Message<T>[]) => Handled,
-    { handleSignals, maxMessages }: BatchOptions,
+    handleSignals: boolean,
+    batches?: Batches,
   ): Promise<StopReport> {
     if (typeof handler !== "function") throw new TypeError("handler must be a function");
     if (this.#running) throw new ClosedError("a consumer can run only once");
@@ -136,11 +152,11 @@ export class Consumer<T = unknown> implements AsyncDisposable {
     };
     const afterDrain = handleSignals ? stopOnSignals(() => this.stop(), log) : undefined;
     // Otherwise the handler would get the `AsyncLocalStorage` of the first client in the process.
-    this.#running = this.#consume(log, AsyncResource.bind(receiver), maxMessages).finally(afterDrain);
+    this.#running = this.#consume(log, AsyncResource.bind(receiver), batches).finally(afterDrain);
     return this.#running;
   }
 
-  async #consume(log: ClientLog, receiver: Receiver, maxMessages: number | undefined): Promise<StopReport> {
+  async #consume(log: ClientLog, receiver: Receiver, batches: Batches | undefined): Promise<StopReport> {
     const settings = new Settings(this.stream, this.#options, CONSUMER_OPTIONS);
     const group = checkText("group", this.group);
     const noShards = { drained: [], abandoned: [], unconfirmed: false };
@@ -148,11 +164,7 @@ export class Consumer<T = unknown> implements AsyncDisposable {
     const sidecar = Sidecar.acquire(log);
     const id = sidecar.nextId();
     this.#client = { sidecar, id };
-    const stopped = sidecar.request<StopReport | null>(
-      "consume",
-      { id, group, maxMessages, settings },
-      receiver,
-    );
+    const stopped = sidecar.request<StopReport | null>("consume", { id, group, batches, settings }, receiver);
     try {
       await Promise.race([stopped, sidecar.waitUntilReady(id, () => this.#isStopping)]);
       return (await stopped) ?? noShards;

@@ -64,7 +64,7 @@ export interface GroupOptions extends Omit<ConnectionOptions, "commandTimeout"> 
 }
 
 export interface ConsumerOptions extends ConnectionOptions {
-  /** How many handler calls run at once, up to 1000. Default: 16, or 1 for `runBatches`. */
+  /** How many handler calls run at once, up to 1000. Default: 16, or 1 for `runBatches` without `perKey`. */
   concurrency?: number;
   /**
    * Dead-letters a message once it has been failing for this long, such as `"1h"`. Default: no limit. It

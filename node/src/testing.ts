@@ -214,11 +214,11 @@ class Stream<T = unknown> {
   /** Like {@link consume}, for a handler of `runBatches`. */
   consumeBatches(
     handler: BatchHandler<T>,
-    options: ConsumeOptions & { maxMessages?: number } = {},
+    options: ConsumeOptions & { maxMessages?: number; perKey?: boolean } = {},
   ): Promise<void> {
-    const { maxMessages = DEFAULT_MAX_MESSAGES, ...others } = options;
+    const { maxMessages = DEFAULT_MAX_MESSAGES, perKey = false, ...others } = options;
     return this.#consume(handler, maxMessages, others, (consumer, handle) => {
-      return consumer.runBatches(handle, { maxMessages, handleSignals: false });
+      return consumer.runBatches(handle, { maxMessages, perKey, handleSignals: false });
     });
   }
 

@@ -14,7 +14,7 @@ from typing import Any, Self, TypeAlias
 from . import _base_consumer as base
 from . import _bridge, _django, _native, _tracing
 from . import _checks as check
-from ._base_consumer import BaseConsumer, ConsumerHealth, StopReport
+from ._base_consumer import BaseConsumer, CallPlan, ConsumerHealth, StopReport
 from ._checks import Duration
 from ._message import Delivery, Message, caller, received
 from ._signals import stop_on_signals
@@ -87,17 +87,19 @@ class AsyncConsumer(BaseConsumer[Result]):
         Cancelling `run` stops the consumer gracefully. Cancelling it again also cancels the
         handlers.
         """
-        return await self._run(handler, None, handle_signals)
+        return await self._run(handler, self._plan_calls(None, per_key=False), handle_signals)
 
     async def run_batches(
         self,
         handler: Callable[[list[Message]], Result],
-        max_messages: int = 100,
+        max_messages: int = base.DEFAULT_MAX_MESSAGES,
         *,
+        per_key: bool = False,
         handle_signals: bool = True,
     ) -> StopReport:
         """See `run` and `Consumer.run_batches`."""
-        return await self._run(handler, check.count("max_messages", max_messages), handle_signals)
+        plan = self._plan_calls(check.count("max_messages", max_messages), per_key)
+        return await self._run(handler, plan, handle_signals)
 
     def receive(
         self, max_messages: int = 1, *, timeout: Duration | None = None, in_order: bool = False
@@ -199,12 +201,12 @@ class AsyncConsumer(BaseConsumer[Result]):
                 operation.cancel()
 
     async def _run(
-        self, handler: Callable[[Any], object], limit: int | None, signals: bool
+        self, handler: Callable[[Any], object], plan: CallPlan, signals: bool
     ) -> StopReport:
         self._check_callable("handler", handler)
         check.instance("handle_signals", signals, bool)
         runner = asyncio.current_task()
-        workers = [_Worker(runner) for _ in range(self._handler_count(limit))]
+        workers = [_Worker(runner) for _ in range(plan.concurrency)]
 
         def supervise() -> None:
             for index, worker in enumerate(workers):
@@ -212,7 +214,7 @@ class AsyncConsumer(BaseConsumer[Result]):
                     self._note_replaced(worker.cancelled_batch)
                     workers[index] = _Worker(runner)
                 elif worker.task is None or (worker.task.done() and not worker.has_stopped):
-                    work = _django.run_with_own_thread(self._work, worker, native, handler, limit)
+                    work = _django.run_with_own_thread(self._work, worker, native, handler, plan)
                     worker.task = _spawn(work)
                 elif worker.batch is not None and worker.batch.is_interrupted():
                     worker.cancel()
@@ -240,11 +242,11 @@ class AsyncConsumer(BaseConsumer[Result]):
         worker: _Worker,
         native: _native.Consumer,
         handler: Callable[[Any], object],
-        limit: int | None,
+        plan: CallPlan,
     ) -> None:
         """Ends once it has been cancelled, even if the handler suppresses that."""
         base.current.set(native)
-        handlers = self._handler_count(limit)
+        limit = plan.batch_limit
         task, yield_at = asyncio.current_task(), 0.0
         assert task is not None
         while not task.cancelling():
@@ -252,7 +254,7 @@ class AsyncConsumer(BaseConsumer[Result]):
                 await asyncio.sleep(0)
                 yield_at = time.monotonic() + _TIME_SLICE
             try:
-                operation = native.receive_for_handler(limit or 1, handlers)
+                operation = native.receive_for_handler(limit or 1, plan.concurrency, plan.per_key)
                 if operation.poll():
                     batches = operation.result()
                 else:

@@ -15,7 +15,7 @@ from ._client import Client
 from ._message import Delivery, Shard, caller, describe, fail, is_crash, pulled
 from ._settings import Credentials, RedisSettings, Urls, connection
 from ._tracing import GroupName
-from .errors import ClosedError, Declined
+from .errors import ClosedError, ConfigError, Declined
 
 R = TypeVar("R")
 
@@ -34,10 +34,21 @@ error_observers: list[Callable[[GroupName, BaseException], None]] = []
 
 # As in the Rust client.
 _DEFAULT_CONCURRENCY = 16
+DEFAULT_MAX_MESSAGES = 100
 # How long `run` waits for its workers after the consumer has stopped.
 WORKER_GRACE = 1.0
 # The interval of the check for handlers to cancel or replace. A timer per message would cost more.
 CHECK_INTERVAL = 0.05
+
+
+@dataclass(frozen=True, slots=True)
+class CallPlan:
+    """How a handler is called."""
+
+    # The most messages in its list, or `None` if it takes a single message.
+    batch_limit: int | None
+    per_key: bool
+    concurrency: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -154,7 +165,8 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
             coordinator_ca_file: PEM file of CAs trusted for `https://`. Default: the system roots.
             member_id: Unique among running consumers. Default: the host name and a random suffix.
             concurrency: How many handler calls run at once, up to 1000. Default: 16, or 1 for
-                `run_batches`. Concurrent calls must not share a database connection.
+                `run_batches` without `per_key`. Concurrent calls must not share a database
+                connection.
             order: Whether the messages of a key or of a whole shard are handled one at a time.
             key_field: The field with the key of messages that other producers, such as Debezium,
                 have written. Default: such messages have no key, and are handled one at a time.
@@ -228,6 +240,7 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
         super().__init__(_native.Consumer, settings)
         self._group_name = GroupName(stream, group)
         self._concurrency = concurrency
+        self._order = order
         # The batches of replaced handlers, for the health report. Some may have returned since.
         self._replaced: list[_native.Batch] = []
         self._deliveries = weakref.WeakValueDictionary[int, Delivery]()
@@ -270,11 +283,14 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
             if inspect.iscoroutinefunction(code) and not self._is_async:
                 raise TypeError(f"{name} is an async function; use AsyncConsumer")
 
-    def _handler_count(self, batch_limit: int | None) -> int:
-        """Returns how many calls run at once. Only `run` and `run_batches` know the default."""
-        if self._concurrency is not None:
-            return self._concurrency
-        return _DEFAULT_CONCURRENCY if batch_limit is None else 1
+    def _plan_calls(self, batch_limit: int | None, per_key: bool) -> CallPlan:
+        """Checks `per_key`, and applies the default concurrency for the kind of handler."""
+        if check.instance("per_key", per_key, bool) and self._order == "shard":
+            raise ConfigError('per_key cannot be combined with order="shard"')
+        if per_key and batch_limit is None:
+            batch_limit = DEFAULT_MAX_MESSAGES
+        default_concurrency = _DEFAULT_CONCURRENCY if batch_limit is None or per_key else 1
+        return CallPlan(batch_limit, per_key, self._concurrency or default_concurrency)
 
     def _receive_timeout(self, timeout: Duration | None) -> float:
         if timeout is None:

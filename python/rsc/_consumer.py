@@ -11,7 +11,7 @@ from typing import Any, Self
 from . import _base_consumer as base
 from . import _bridge, _django, _native, _tracing
 from . import _checks as check
-from ._base_consumer import BaseConsumer, ConsumerHealth, StopReport
+from ._base_consumer import BaseConsumer, CallPlan, ConsumerHealth, StopReport
 from ._checks import Duration
 from ._message import Delivery, Message, caller, received
 from ._signals import stop_on_signals
@@ -67,23 +67,33 @@ class Consumer(BaseConsumer[None]):
         Raises:
             RejectedError: The coordinator permanently rejected the consumer.
         """
-        return self._run(handler, None, handle_signals)
+        return self._run(handler, self._plan_calls(None, per_key=False), handle_signals)
 
     def run_batches(
         self,
         handler: Callable[[list[Message]], None],
-        max_messages: int = 100,
+        max_messages: int = base.DEFAULT_MAX_MESSAGES,
         *,
+        per_key: bool = False,
         handle_signals: bool = True,
     ) -> StopReport:
         """Like `run`, but passes up to `max_messages` available messages to each call.
 
-        One batch runs at a time, unless `concurrency` is set.
+        One batch runs at a time, unless `concurrency` or `per_key` is set.
 
         Messages with the same key are in order. If a batch fails, it is halved until the faulty
         messages are alone, and only those are retried after a delay or dead-lettered.
+
+        Args:
+            per_key: Whether each call gets the waiting messages of only one key, as far as
+                `max_messages` and the memory limits allow. It never waits for new ones.
+                `concurrency` is then 16 by default.
+
+        Raises:
+            ConfigError: `per_key` is combined with `order="shard"`.
         """
-        return self._run(handler, check.count("max_messages", max_messages), handle_signals)
+        plan = self._plan_calls(check.count("max_messages", max_messages), per_key)
+        return self._run(handler, plan, handle_signals)
 
     def receive(
         self, max_messages: int = 1, *, timeout: Duration | None = None, in_order: bool = False
@@ -151,14 +161,14 @@ class Consumer(BaseConsumer[None]):
                 "rsc-callbacks", _serve_callbacks, native, self._group_name, self._callbacks
             )
 
-    def _run(self, handler: Callable[[Any], None], limit: int | None, signals: bool) -> StopReport:
+    def _run(self, handler: Callable[[Any], None], plan: CallPlan, signals: bool) -> StopReport:
         self._check_callable("handler", handler)
         check.instance("handle_signals", signals, bool)
 
         def start_worker(index: int) -> _Worker:
             worker = _Worker()
             name = f"rsc-handler-{index}"
-            worker.thread = _bridge.spawn(name, self._work, worker, native, handler, limit)
+            worker.thread = _bridge.spawn(name, self._work, worker, native, handler, plan)
             return worker
 
         def replace_worker(index: int, batch: _native.Batch) -> None:
@@ -176,7 +186,7 @@ class Consumer(BaseConsumer[None]):
         with stop_on_signals(*[self] if signals else []):
             native = self._open()
             try:
-                workers = [start_worker(index) for index in range(self._handler_count(limit))]
+                workers = [start_worker(index) for index in range(plan.concurrency)]
                 stopped = native.stopped()
                 while not _bridge.wait(stopped, base.CHECK_INTERVAL):
                     for index, worker in enumerate(workers):
@@ -197,15 +207,16 @@ class Consumer(BaseConsumer[None]):
         worker: _Worker,
         native: _native.Consumer,
         handler: Callable[[Any], object],
-        limit: int | None,
+        plan: CallPlan,
     ) -> None:
         """Ends when the consumer stops, or after a handler for which the worker was replaced."""
         base.current.set(native)
-        handlers = self._handler_count(limit)
+        limit = plan.batch_limit
         # `run` reports why the consumer has stopped.
         with contextlib.suppress(Error), _django.closing_connections():
             while True:
-                for batch in _bridge.result(native.receive_for_handler(limit or 1, handlers)):
+                operation = native.receive_for_handler(limit or 1, plan.concurrency, plan.per_key)
+                for batch in _bridge.result(operation):
                     raw = batch.messages()
                     worker.batch = batch
                     # A thread cannot be asked to stop.

@@ -131,7 +131,9 @@ class Consumer:
     def receive(self, max: int, in_order: bool) -> Operation[list[Batch]]:
         """Gives one batch per message. Try again if there is none."""
 
-    def receive_for_handler(self, max: int, concurrency: int) -> Operation[list[Batch]]:
+    def receive_for_handler(
+        self, max: int, concurrency: int, per_key: bool
+    ) -> Operation[list[Batch]]:
         """Gives at most one batch, to which `handler_timeout` applies."""
 
     def calls_available(self) -> Operation[bool]:

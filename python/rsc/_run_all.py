@@ -18,6 +18,7 @@ def run_all(
     handlers: Mapping[Consumer, Callable[[Any], None]],
     *,
     max_messages: int | None = None,
+    per_key: bool = False,
     handle_signals: bool = True,
 ) -> list[StopReport]:
     """Runs each consumer with its handler, as `Consumer.run` does, until all have stopped.
@@ -27,18 +28,20 @@ def run_all(
 
     Args:
         max_messages: If given, the handlers get batches, as in `Consumer.run_batches`.
+        per_key: Whether they get batches of one key each, by default of up to 100 messages.
         handle_signals: Whether to apply `stop_on_signals`.
 
     Returns:
         The report of each consumer, in the order of `handlers`.
     """
     _check_arguments(Consumer, handlers, max_messages, handle_signals)
+    plans = {consumer: consumer._plan_calls(max_messages, per_key) for consumer in handlers}
     reports: dict[Consumer, StopReport] = {}
     errors: list[BaseException] = []
 
     def run(consumer: Consumer) -> None:
         try:
-            reports[consumer] = consumer._run(handlers[consumer], max_messages, False)
+            reports[consumer] = consumer._run(handlers[consumer], plans[consumer], False)
         except BaseException as error:
             errors.append(error)
             _stop_all(handlers)
@@ -64,16 +67,18 @@ async def async_run_all(
     handlers: Mapping[AsyncConsumer, Callable[[Any], Result]],
     *,
     max_messages: int | None = None,
+    per_key: bool = False,
     handle_signals: bool = True,
 ) -> list[StopReport]:
     """Like `run_all`, for asyncio. Cancelling it stops all consumers gracefully."""
     _check_arguments(AsyncConsumer, handlers, max_messages, handle_signals)
+    plans = {consumer: consumer._plan_calls(max_messages, per_key) for consumer in handlers}
     reports: dict[AsyncConsumer, StopReport] = {}
     errors: list[BaseException] = []
 
     async def run(consumer: AsyncConsumer) -> None:
         try:
-            reports[consumer] = await consumer._run(handlers[consumer], max_messages, False)
+            reports[consumer] = await consumer._run(handlers[consumer], plans[consumer], False)
         except BaseException as error:
             # A `SystemExit` that left its task would end the event loop before the others drain.
             errors.append(error)

@@ -234,6 +234,7 @@ class Stream:
         handler: Callable[[Any], None],
         *,
         max_messages: int | None = None,
+        per_key: bool = False,
         repeat: bool = False,
         timeout: Duration = 10,
         **options: Any,
@@ -241,6 +242,8 @@ class Stream:
         """Runs a new consumer until `is_consumed`. With `max_messages`, `handler` gets batches.
 
         Args:
+            per_key: Whether `handler` gets batches of one key each, by default of up to 100
+                messages. See `Consumer.run_batches`.
             repeat: Whether `handler` gets a key's latest messages again after each new one, as
                 after a crash: A, A, B, A, B, C, A, B, C. An idempotent handler has the same effect
                 as without it. If it fails for a repeat, this call raises its exception.
@@ -251,14 +254,12 @@ class Stream:
         if inspect.iscoroutinefunction(handler):
             raise TypeError("handler is an async function; use async_consume")
         with ThreadPoolExecutor() as pool, self.consumer(**options) as consumer:
-            repeater = Repeater(handler, max_messages, consumer.stop)
+            plan = consumer._plan_calls(check.optional_count("max_messages", max_messages), per_key)
+            repeater = Repeater(handler, plan.batch_limit, consumer.stop)
             if check.instance("repeat", repeat, bool):
                 handler = repeater.handle
             consumed = pool.submit(self._stop_when_consumed, consumer, timeout)
-            if max_messages is None:
-                consumer.run(handler, handle_signals=False)
-            else:
-                consumer.run_batches(handler, max_messages, handle_signals=False)
+            consumer._run(handler, plan, signals=False)
             _raise_if_error(repeater.error or consumed.result())
 
     async def async_consume(
@@ -266,21 +267,20 @@ class Stream:
         handler: Callable[[Any], Awaitable[None]],
         *,
         max_messages: int | None = None,
+        per_key: bool = False,
         repeat: bool = False,
         timeout: Duration = 10,
         **options: Any,
     ) -> None:
         """Like `consume`, on the running event loop."""
         async with self.async_consumer(**options) as consumer:
-            repeater = Repeater(handler, max_messages, consumer.stop)
+            plan = consumer._plan_calls(check.optional_count("max_messages", max_messages), per_key)
+            repeater = Repeater(handler, plan.batch_limit, consumer.stop)
             if check.instance("repeat", repeat, bool):
                 handler = repeater.handle_async
             loop = asyncio.get_running_loop()
             consumed = loop.run_in_executor(None, self._stop_when_consumed, consumer, timeout)
-            if max_messages is None:
-                await consumer.run(handler, handle_signals=False)
-            else:
-                await consumer.run_batches(handler, max_messages, handle_signals=False)
+            await consumer._run(handler, plan, signals=False)
             _raise_if_error(repeater.error or await consumed)
 
     def is_consumed(self) -> bool:

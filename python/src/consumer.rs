@@ -156,9 +156,9 @@ impl Consumer {
         })
     }
 
-    fn receive_for_handler(&self, max: usize, concurrency: u32) -> Result<Operation, Failure> {
+    fn receive_for_handler(&self, max: usize, concurrency: u32, per_key: bool) -> Result<Operation, Failure> {
         self.receive_with(move |receiver| async move {
-            let call = receiver.receive_call(max, concurrency).await?;
+            let call = receiver.receive_call(max, concurrency, per_key).await?;
             Some(vec![Work::Handler(call)])
         })
     }

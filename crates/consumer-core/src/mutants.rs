@@ -53,6 +53,12 @@ pub enum Mutant {
     TenantsShareCalls,
     /// The tenant with the fewest running keys always goes first.
     FewestRunningAlone,
+    /// A batch per key is filled up with other keys.
+    MixKeys,
+    /// A batch per key starts without the key's parked messages.
+    StartPartialBatch,
+    /// A key keeps waiting for the rest of its batch although there is no memory for it.
+    AwaitBatchWithoutMemory,
 
     /// A message starts although its epoch is above the watermark.
     WatermarkIgnored,

@@ -278,6 +278,9 @@ async fn rejects_invalid_settings() {
         builder.start(recording_handler(&log)).await.unwrap_err().to_string()
     };
     let builder = || consumer_builder(&daemon, &redis, &log, "a");
+    let in_shard_order = builder().order(rsc_client::consumer::Order::Shard);
+    let refused = in_shard_order.start_batched_per_key(10, |_| async { Ok::<(), String>(()) }).await;
+    assert!(refused.unwrap_err().to_string().contains("cannot be combined with batches per key"));
     for (builder, expected) in [
         (builder().concurrency(0), "concurrency: must be between 1 and 1000"),
         (builder().read_ahead(0), "read_ahead: must be between 1 and 10000"),

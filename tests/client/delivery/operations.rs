@@ -10,6 +10,7 @@ use rsc_testkit::{DaemonBuilder, seed};
 const MAX_SHOWN: usize = 3;
 /// Every handler that is running at a handoff retains its key.
 const RETAINING: [&str; 2] = ["--handoff-wait", "0s"];
+const BATCHES_PER_KEY: [&str; 2] = ["--batch-per-key", "3"];
 
 /// The groups have their own short lease. The coordinator's allows timeouts that suit a busy machine.
 fn timing(daemon: DaemonBuilder) -> DaemonBuilder {
@@ -61,6 +62,11 @@ mod long {
     async fn retained_key_has_one_handler_at_a_time_and_loses_nothing() {
         run(Servers::single(), 1, 1, &RETAINING).await;
     }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn batches_per_key_keep_their_order_and_lose_nothing() {
+        run(Servers::single(), 1, 1, &BATCHES_PER_KEY).await;
+    }
 }
 
 /// Configured by `ROUNDS`.
@@ -82,4 +88,11 @@ async fn long_run_on_cluster() {
 #[ignore = "takes several minutes: make delivery"]
 async fn long_run_with_retained_keys() {
     run(Servers::cluster(), 2, rounds(), &RETAINING).await;
+}
+
+/// Configured by `ROUNDS`.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes several minutes: make delivery"]
+async fn long_run_with_batches_per_key() {
+    run(Servers::cluster(), 2, rounds(), &BATCHES_PER_KEY).await;
 }

@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use anyhow::Context;
 use clap::Args;
-use rsc_client::consumer::{BoxError, ConsumerBuilder, DEFAULT_CONCURRENCY, Declined, Message};
+use rsc_client::StartError;
+use rsc_client::consumer::{BoxError, Consumer, ConsumerBuilder, DEFAULT_CONCURRENCY, Declined, Message};
 use rsc_process::args::UsageError;
 use rsc_process::client::consumer_arguments::{CONSUMING, ConsumerArguments};
 use rsc_process::client::consumer_log::{ConsumerLog, LogArguments};
@@ -55,6 +56,9 @@ pub struct ConsumeArguments {
     /// Fail every delivery of the messages with this key [default: none]
     #[arg(long, value_name = "KEY", help_heading = LOAD_TESTING)]
     fail_key: Option<String>,
+    /// Take batches of up to N messages of one key, and handle their messages in turn. For the delivery tests
+    #[arg(long, value_name = "N", hide = true, conflicts_with = "count")]
+    batch_per_key: Option<usize>,
     /// Number of messages handled at the same time
     #[arg(long, value_name = "N", default_value_t = DEFAULT_CONCURRENCY, help_heading = CONSUMING)]
     concurrency: u32,
@@ -107,11 +111,8 @@ async fn consume(arguments: &ConsumeArguments) -> anyhow::Result<ExitCode> {
         started: AtomicU64::new(0),
         count_reached: Notify::new(),
     });
-    let shared = Arc::clone(&handler);
-    let starting = log.add_callbacks(builder(arguments)?).start(move |message: Message| {
-        let handler = Arc::clone(&shared);
-        async move { handler.handle(&message).await }
-    });
+    let starting =
+        Arc::clone(&handler).start(log.add_callbacks(builder(arguments)?), arguments.batch_per_key);
     let consumer = tokio::select! {
         consumer = starting => consumer.map_err(start_error)?,
         () = signals.next() => return Ok(ExitCode::SUCCESS),
@@ -158,6 +159,26 @@ impl Drop for Slot<'_> {
 }
 
 impl Handler {
+    async fn start(
+        self: Arc<Self>,
+        builder: ConsumerBuilder,
+        batch_per_key: Option<usize>,
+    ) -> Result<Consumer, StartError> {
+        match batch_per_key {
+            Some(max) => {
+                builder.start_batched_per_key(max, move |batch| Arc::clone(&self).handle_each(batch)).await
+            }
+            None => builder.start(move |message| Arc::clone(&self).handle_each([message])).await,
+        }
+    }
+
+    async fn handle_each(self: Arc<Self>, messages: impl AsRef<[Message]>) -> Result<(), BoxError> {
+        for message in messages.as_ref() {
+            self.handle(message).await?;
+        }
+        Ok(())
+    }
+
     async fn handle(&self, message: &Message) -> Result<(), BoxError> {
         // Handlers run concurrently, so reserve a slot first to avoid exceeding `--count`.
         let slot = Slot(&self.started);

@@ -196,7 +196,7 @@ impl ConsumerBuilder {
     }
 
     /// Sets how many handler calls run at the same time, from 1 to 1000. Default: 16, or 1 for a
-    /// handler of batches.
+    /// handler of batches that are not per key.
     ///
     /// A call that is slow still counts, so other keys wait while all handlers are taken.
     /// Retries occupy at most three quarters of them, so that messages which keep timing out leave room
@@ -210,6 +210,12 @@ impl ConsumerBuilder {
     fn for_single_messages(mut self) -> Self {
         self.concurrency.get_or_insert(DEFAULT_CONCURRENCY);
         self
+    }
+
+    /// Limits each batch to one key, and applies the default for such a handler.
+    fn for_batches_per_key(mut self, max: usize) -> Self {
+        self.options.core.key_batch_size = Some(max);
+        self.for_single_messages()
     }
 
     /// Sets which messages are processed one at a time, in order. Default: [`Order::Key`].
@@ -498,6 +504,24 @@ impl ConsumerBuilder {
         Ok(consumer)
     }
 
+    /// Like [`start_batched`](Self::start_batched), but each call gets the waiting messages of one key, in
+    /// order, as far as `max` and the memory limits allow. It never waits for new messages.
+    ///
+    /// [`concurrency`](Self::concurrency) is 16 by default. A batch that is [declined](super::Declined) comes
+    /// again with the messages that have arrived since, unless it is being halved. A shard's consecutive
+    /// messages without a key count as one key.
+    ///
+    /// # Errors
+    /// See [`start_batched`](Self::start_batched). It also fails with [`Order::Shard`].
+    pub async fn start_batched_per_key<F, R, E>(self, max: usize, handler: F) -> Result<Consumer, StartError>
+    where
+        F: Fn(Vec<Message>) -> R + Send + Sync + 'static,
+        R: Future<Output = Result<(), E>> + Send + 'static,
+        E: Into<BoxError>,
+    {
+        self.for_batches_per_key(max).start_batched(max, handler).await
+    }
+
     /// Like [`start`](Self::start), for a handler that waits for work which it cannot stop, such as a request
     /// to another process.
     ///
@@ -513,11 +537,11 @@ impl ConsumerBuilder {
     {
         // A call always has a message.
         let handler = move |mut messages: Vec<Message>, control| handler(messages.swap_remove(0), control);
-        self.for_single_messages().start_unstoppable_batched(NonZeroUsize::MIN, handler).await
+        self.for_single_messages().start_unstoppable_batched(NonZeroUsize::MIN, false, handler).await
     }
 
     /// Like [`start_unstoppable`](Self::start_unstoppable), with the batches of
-    /// [`start_batched`](Self::start_batched).
+    /// [`start_batched`](Self::start_batched) or [`start_batched_per_key`](Self::start_batched_per_key).
     ///
     /// # Errors
     /// See [`start`](Self::start).
@@ -525,6 +549,7 @@ impl ConsumerBuilder {
     pub async fn start_unstoppable_batched<F, R>(
         self,
         max: NonZeroUsize,
+        is_per_key: bool,
         handler: F,
     ) -> Result<Consumer, StartError>
     where
@@ -532,7 +557,8 @@ impl ConsumerBuilder {
         R: Future<Output = Result<(), BoxError>> + Send + 'static,
     {
         let handler = boxed_handler(move |(messages, control)| handler(messages, control));
-        let Receiver(consumer) = self.subscribe().await?;
+        let builder = if is_per_key { self.for_batches_per_key(max.get()) } else { self };
+        let Receiver(consumer) = builder.subscribe().await?;
         for _ in 0..consumer.member().context.options.core.concurrency {
             worker::spawn_unstoppable(Arc::clone(&consumer.member().driver), max.get(), Arc::clone(&handler));
         }
@@ -651,6 +677,12 @@ impl ConsumerBuilder {
                     "cannot be combined with shard order",
                 ));
             }
+        }
+        if options.key_batch_size.is_some() && options.order == Order::Shard {
+            return Err(StartError::invalid_setting(
+                "order",
+                "shard order cannot be combined with batches per key",
+            ));
         }
         if options.member_id.is_empty() {
             return Err(StartError::invalid_setting("member_id", "must not be empty"));

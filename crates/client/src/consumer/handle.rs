@@ -96,11 +96,13 @@ impl Receiver {
     /// Like [`receive_in_order`](Self::receive_in_order), for a handler in another language. The call has
     /// `handler_timeout`, and is cancelled when it loses its shard.
     ///
-    /// `concurrency` is the number of the caller's handlers, and replaces the builder's.
+    /// `concurrency` is the number of the caller's handlers, and replaces the builder's. `is_per_key` selects
+    /// [batches per key](super::ConsumerBuilder::start_batched_per_key), and needs key order.
     #[doc(hidden)]
-    pub async fn receive_call(&self, max: usize, concurrency: u32) -> Option<Call> {
-        self.0.member().driver.set_concurrency(concurrency);
-        call::receive(&self.0.member().driver, max.max(1)).await
+    pub async fn receive_call(&self, max: usize, concurrency: u32, is_per_key: bool) -> Option<Call> {
+        let max = max.max(1);
+        self.0.member().driver.set_handlers(concurrency, is_per_key.then_some(max));
+        call::receive(&self.0.member().driver, max).await
     }
 
     /// Returns the consumer, for stopping it or checking its health.

@@ -129,9 +129,12 @@ fn apply(step: &mut Step<'_>, sessions: &mut Sessions, calls: &mut Calls, event:
             sessions.assign(step, shard, watermarks);
         }
         Event::ShardRevoked { shard, obstacle } => sessions.revoke(step, shard, obstacle),
-        Event::ConcurrencyChanged(handlers) => {
-            Arc::make_mut(&mut step.consumer.settings).concurrency = handlers;
-            step.consumer.scheduler.set_concurrency(handlers);
+        Event::HandlersChanged { concurrency, key_batch_size } => {
+            let settings = Arc::make_mut(&mut step.consumer.settings);
+            settings.concurrency = concurrency;
+            settings.key_batch_size = key_batch_size;
+            step.consumer.scheduler.set_handlers(Arc::clone(&step.consumer.settings));
+            sessions.touch_all(step.consumer);
         }
         Event::ShardLost { shard } => sessions.lose(step, shard),
         Event::Suspended => sessions.iter_mut().for_each(|session| session.abandon_handlers(step)),

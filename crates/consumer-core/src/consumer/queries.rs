@@ -16,6 +16,12 @@ impl ConsumerCore {
         self.consumer.settings.concurrency
     }
 
+    /// See [`Settings::key_batch_size`](crate::Settings::key_batch_size).
+    #[must_use]
+    pub fn key_batch_size(&self) -> Option<usize> {
+        self.consumer.settings.key_batch_size
+    }
+
     #[must_use]
     pub fn id(&self) -> ConsumerId {
         self.consumer.id

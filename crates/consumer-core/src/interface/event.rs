@@ -61,11 +61,14 @@ pub enum Event<'a> {
     /// A request has got its reply, has got none, or was not sent.
     Answered(RequestId, Answer),
 
-    /// The application runs this many handlers.
+    /// The application has new values for these two [`Settings`](crate::Settings).
     ///
-    /// The default depends on whether the handler takes batches. In Python, a consumer can start before it is
-    /// given its handler, so the number is not known when the core is created.
-    ConcurrencyChanged(u32),
+    /// Both depend on the kind of its handler. In Python, a consumer can start before it is given its handler,
+    /// so they are not known when the core is created.
+    HandlersChanged {
+        concurrency: u32,
+        key_batch_size: Option<usize>,
+    },
     /// A handler asks for messages. `has_waited` says that it got none when it last asked.
     ///
     /// The actions then have an [`Action::Deliver`](crate::Action::Deliver) for each message, or an

@@ -38,12 +38,15 @@ pub struct Settings {
     /// messages from those that a previous process left pending.
     pub consumer_name: String,
     pub concurrency: u32,
+    /// Present if each call gets the waiting messages of only one key, and at most this many.
+    pub key_batch_size: Option<usize>,
     pub order: Order,
     pub key_field: Option<String>,
     pub tenant_separator: Option<String>,
     /// The number of messages that a shard normally reads ahead.
     pub read_ahead: usize,
-    /// The number of messages that a shard may read ahead while handlers are idle for lack of other keys.
+    /// The number of messages that a shard may read ahead while handlers are idle for lack of other keys,
+    /// or to complete batches per key.
     pub max_buffered: usize,
     pub max_buffer_bytes: usize,
     /// The number of overdue calls at which the consumer leaves its group. Each keeps a message in
@@ -71,6 +74,7 @@ impl Default for Settings {
             member_id: String::new(),
             consumer_name: String::new(),
             concurrency: 1,
+            key_batch_size: None,
             order: Order::default(),
             key_field: None,
             tenant_separator: None,
@@ -112,6 +116,13 @@ impl Settings {
     pub fn drain_timeout(&self) -> Duration {
         let default = if self.handoff_wait.is_some() { self.handler_timeout } else { DEFAULT_DRAIN_TIMEOUT };
         self.drain_timeout.unwrap_or(default)
+    }
+
+    /// Returns the most memory that a batch of keys which are not fresh may use, in bytes.
+    ///
+    /// The windows have half of the memory. If a few long calls held it, the other handlers would idle.
+    pub(crate) fn max_batch_bytes(&self) -> usize {
+        self.max_buffer_bytes / 2 / self.concurrency.max(1) as usize
     }
 
     /// Returns the longest time that a running handler may keep a shard from being released.

@@ -55,6 +55,11 @@ impl Batch {
         self.len >= self.limits.messages
     }
 
+    /// Lets no further message join.
+    pub(super) fn close(&mut self) {
+        self.limits.messages = self.len;
+    }
+
     /// Returns whether a key whose last call took `last_call` may join.
     ///
     /// A quick retry must not share its call with one that times out, or it would time out too.

@@ -15,7 +15,7 @@ use super::gate::Gate;
 use super::history::{HARMED_AFTER, Harm, KeyHistory};
 use super::key_state::{KeyState, LastAttempt, Wait};
 use super::lane::Lane;
-use super::ledger::Ledger;
+use super::ledger::{Ledger, Room};
 use super::retained_call::RetainedCall;
 use super::slot::{Disposition, FailedMessage, Failure, Parked, Pool, Slot, StoredCount};
 use super::tenant_lane::Place;
@@ -100,6 +100,7 @@ pub(super) struct KeyQueue {
     taken: VecDeque<Option<Disposition>>,
     /// How many messages the key may have in memory unless it is fresh. It restarts when the key has to
     /// wait and grows with each finished message, so that a key that soon waits again wastes few fetches.
+    /// It does not apply to batches per key.
     window: usize,
     /// False for the messages that run in shard order. Parking those would let the reader find no others.
     has_key: bool,
@@ -200,8 +201,7 @@ impl KeyQueue {
         } else if self.is_fresh || !self.has_key {
             true
         } else {
-            self.slots.len() < self.window_len(slot.entry.size, ledger)
-                && ledger.try_move_to(self.pool(), &mut slot)
+            self.has_room_for(slot.entry.size, ledger) && ledger.try_move_to(self.pool(), &mut slot)
         };
         if stays_in_memory {
             self.slots.push_back(slot);
@@ -226,7 +226,7 @@ impl KeyQueue {
 
     /// Has the key share its tenant's turns from now on, if it is about to choose its lane.
     pub(super) fn move_to_tenant_lane(&mut self) {
-        if self.state.wait() == Some(Wait::Payload) || self.state.is_held() {
+        if self.state.awaits_fetch() || self.state.is_held() {
             self.is_in_tenant_lane = true;
             self.is_fresh = false;
         }
@@ -246,8 +246,7 @@ impl KeyQueue {
         if self.is_handed_out(0) && self.pool() != Pool::Retry {
             return Demand { behind_calls: self.len() - self.taken.len(), ..Demand::default() };
         }
-        let is_waiting = matches!(self.state.wait(), Some(Wait::Payload | Wait::Handler(_)));
-        if !is_waiting || self.last_attempt() == LastAttempt::Failed {
+        if !self.state.is_due() || self.last_attempt() == LastAttempt::Failed {
             return Demand::default();
         }
         let first_size = match self.slots.front() {
@@ -287,6 +286,36 @@ impl KeyQueue {
         self.window.min(ledger.window_limit(self.pool(), size) + self.taken.len())
     }
 
+    /// Returns the room for all of the key's next batch, if batches are per key.
+    fn whole_batch(&self, ledger: &Ledger) -> Option<Room> {
+        let mut room = ledger.key_batch_in(self.pool())?;
+        let own_limit = match self.slots.front() {
+            Some(slot) => slot.batch_limit(),
+            None => self.parked.front().and_then(Parked::batch_limit),
+        };
+        room.messages = room.messages.min(own_limit.unwrap_or(usize::MAX));
+        Some(room)
+    }
+
+    /// Like [`Self::whole_batch`], without the room of the messages that are in memory.
+    fn rest_of_batch(&self, ledger: &Ledger) -> Option<Room> {
+        let mut room = self.whole_batch(ledger)?;
+        let is_behind_long_call = self.is_handed_out(0) && self.is_in_long_call_pool();
+        let mut loaded = self.slots.iter().skip(self.taken.len());
+        let is_open = !is_behind_long_call
+            && loaded.len() < room.messages
+            && loaded.all(|slot| room.take(slot.entry.size));
+        Some(if is_open { room } else { Room::for_messages(0) })
+    }
+
+    /// Returns whether the key's window has room for another message of `size` bytes.
+    fn has_room_for(&self, size: usize, ledger: &Ledger) -> bool {
+        match self.rest_of_batch(ledger) {
+            Some(mut room) => room.take(size),
+            None => self.slots.len() < self.window_len(size, ledger),
+        }
+    }
+
     /// Returns the pool that the key's window belongs in.
     pub(super) fn pool(&self) -> Pool {
         let is_repeated = match self.slots.front() {
@@ -311,7 +340,7 @@ impl KeyQueue {
     /// Chooses the key's state after a change, unless it waits for its time, a handler or its call.
     pub(super) fn schedule(&mut self, gate: &Gate, ledger: &mut Ledger) -> NextStep {
         let depends_on_gate = self.state.is_held() || self.state == KeyState::Skipping;
-        if self.state.wait() != Some(Wait::Payload) && !depends_on_gate {
+        if !self.state.awaits_fetch() && !depends_on_gate {
             return NextStep::Nothing;
         }
         let Some(admission) = self.admission(gate) else { return NextStep::Remove };
@@ -356,8 +385,32 @@ impl KeyQueue {
             self.wait_for(Wait::Payload);
             return NextStep::Nothing;
         };
+        if let Some(len) = self.awaited_batch_len(gate, ledger) {
+            self.wait_for(Wait::Batch(len));
+            return NextStep::Nothing;
+        }
         self.wait_for(Wait::Handler(lane));
         NextStep::Join(lane, first_id)
+    }
+
+    /// Returns for how many messages the key waits, if a part of its batch per key is parked.
+    fn awaited_batch_len(&self, gate: &Gate, ledger: &Ledger) -> Option<usize> {
+        ledger.key_batch?;
+        // Messages that arrive during the wait must not prolong it.
+        let len = match self.state.wait() {
+            Some(Wait::Batch(len)) => len,
+            _ => self.len(),
+        };
+        let is_partial =
+            self.slots.len() < len && self.parked_within(self.rest_of_batch(ledger)?, gate).next().is_some();
+        (is_partial && !mutant!(StartPartialBatch)).then_some(len)
+    }
+
+    /// Ends the wait for the rest of a batch, because there is no memory for it.
+    pub(super) fn accept_partial_batch(&mut self) {
+        if self.state.awaits_rest_of_batch() && !mutant!(AwaitBatchWithoutMemory) {
+            self.wait_for(Wait::Batch(self.slots.len()));
+        }
     }
 
     fn is_busy(&self) -> bool {
@@ -389,10 +442,12 @@ impl KeyQueue {
         if let Some(batch_limit) = first.batch_limit() {
             self.window = batch_limit;
         }
-        let window_len = self.window_len(first.entry.size, ledger);
+        let mut room = self
+            .whole_batch(ledger)
+            .unwrap_or_else(|| Room::for_messages(self.window_len(first.entry.size, ledger)));
         let mut kept = 0;
-        for slot in self.slots.iter_mut().take(window_len) {
-            if !ledger.try_move_to(pool, slot) {
+        for slot in &mut self.slots {
+            if !room.take(slot.entry.size) || !ledger.try_move_to(pool, slot) {
                 break;
             }
             kept += 1;
@@ -428,8 +483,11 @@ impl KeyQueue {
     /// Returns whether the running call has just made the key busy by itself.
     pub(super) fn has_new_long_call(&self, now: Duration) -> bool {
         let Some(since) = self.state.in_call_since() else { return false };
-        let is_known = self.slots.front().is_some_and(|slot| slot.pool == Pool::LongCall);
-        self.has_key && !is_known && now.saturating_sub(since) >= BUSY_AFTER
+        self.has_key && !self.is_in_long_call_pool() && now.saturating_sub(since) >= BUSY_AFTER
+    }
+
+    fn is_in_long_call_pool(&self) -> bool {
+        self.slots.front().is_some_and(|slot| slot.pool == Pool::LongCall)
     }
 
     /// Parks the messages behind a long call. It may never return, so they must not keep their memory.
@@ -590,20 +648,42 @@ impl KeyQueue {
         gate: &'a Gate,
         ledger: &Ledger,
     ) -> impl Iterator<Item = &'a Parked> + use<'a> {
+        let room = match self.rest_of_batch(ledger) {
+            Some(room) if self.state.is_due() => room,
+            // A batch that was fetched during a call would be parked again if that call is long.
+            Some(_) => Room::for_messages(0),
+            None => Room::for_messages(self.refill_len(ledger)),
+        };
+        self.parked_within(room, gate)
+    }
+
+    /// Returns how many messages should be fetched now, unless batches are per key.
+    fn refill_len(&self, ledger: &Ledger) -> usize {
         let size = self.parked.front().map_or(0, Parked::size);
         let free = self.window_len(size, ledger).saturating_sub(self.slots.len());
         // Wait until half of the window is free, to keep fetches large.
         let is_half_free = free * 2 >= self.window.min(ledger.window_limit(self.pool(), size));
         let is_due = is_half_free && !self.state.is_blocked();
-        let count = if is_due { free } else { 0 };
-        self.parked.iter().take(count).take_while(|parked| parked.admission(gate) == Admission::Start)
+        if is_due { free } else { 0 }
+    }
+
+    /// Returns the first parked messages, as far as they fit into `room` and may start.
+    fn parked_within<'a>(
+        &'a self,
+        mut room: Room,
+        gate: &'a Gate,
+    ) -> impl Iterator<Item = &'a Parked> + use<'a> {
+        self.parked
+            .iter()
+            .take_while(move |parked| room.take(parked.size()) && parked.admission(gate) == Admission::Start)
     }
 
     /// Takes a fetched message into `pool`, unless the key has had to wait or has changed pools since.
     pub(super) fn load(&mut self, slot: Slot, pool: Pool, ledger: &mut Ledger) {
         let is_next = self.parked.front().is_some_and(|parked| parked.id == slot.entry.position);
-        let has_room = pool == self.pool() && self.slots.len() < self.window;
-        let is_wanted = is_next && has_room && !self.state.is_blocked();
+        let has_room =
+            self.rest_of_batch(ledger).map_or(self.slots.len() < self.window, |room| room.messages > 0);
+        let is_wanted = is_next && pool == self.pool() && has_room && !self.state.is_blocked();
         if is_wanted && let Some(parked) = self.parked.pop_front() {
             self.slots.push_back(ledger.unpark(parked, slot, pool));
             if self.parked.is_empty() {

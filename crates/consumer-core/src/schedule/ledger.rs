@@ -4,6 +4,7 @@ use rsc_protocol::monitoring::EntryId;
 
 use super::slot::{Parked, PerPool, Pool, Slot};
 use crate::model::retry::Attempts;
+use crate::model::settings::Settings;
 
 /// A key with parked messages counts as at least this many of them, because its queue and its rows in the
 /// reports need much more memory than an ID.
@@ -20,12 +21,43 @@ pub(super) struct Usage {
     pub(super) is_fetch_waiting: bool,
 }
 
+/// The further messages that a key's window may take.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Room {
+    pub(super) messages: usize,
+    bytes: usize,
+    /// Whether the next message is the first one, which may have any size.
+    is_unused: bool,
+}
+
+impl Room {
+    pub(super) fn for_messages(messages: usize) -> Self {
+        Room { messages, bytes: usize::MAX, is_unused: true }
+    }
+
+    /// Returns the room for one whole batch, if batches are per key.
+    pub(super) fn for_key_batch(settings: &Settings) -> Option<Self> {
+        Some(Room { bytes: settings.max_batch_bytes(), ..Room::for_messages(settings.key_batch_size?) })
+    }
+
+    /// Uses up the room for a message of `size` bytes, and returns whether there was enough.
+    pub(super) fn take(&mut self, size: usize) -> bool {
+        let fits = self.messages > 0 && (self.is_unused || size <= self.bytes);
+        self.messages = self.messages.saturating_sub(1);
+        self.bytes = self.bytes.saturating_sub(size);
+        self.is_unused = false;
+        fits
+    }
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Ledger {
     /// The bytes that the shard may use.
     pub(super) share: usize,
     /// The most messages in one key's window.
     pub(super) max_window: usize,
+    /// Present if batches are per key. A key's window is then its next batch, whatever `max_window` is.
+    pub(super) key_batch: Option<Room>,
     pub(super) pools: PerPool<Usage>,
     pub(super) parked: usize,
     /// The number of queues that have parked messages.
@@ -79,6 +111,12 @@ impl Ledger {
         let bytes = if pool == Pool::Tenant { self.share_of(pool) / 2 } else { self.share_of(pool) };
         let bytes_per_key = bytes / self.pools[pool].windows.max(1);
         (bytes_per_key / size.max(1)).clamp(1, self.max_window)
+    }
+
+    /// Returns the room for one whole batch in `pool`, if batches are per key.
+    pub(super) fn key_batch_in(&self, pool: Pool) -> Option<Room> {
+        // A larger batch could be fetched only after nearly all other keys had left the pool.
+        self.key_batch.map(|room| Room { bytes: room.bytes.min(self.share_of(pool) / 2), ..room })
     }
 
     /// Returns the number of messages in all windows.

@@ -11,6 +11,7 @@ use super::buffer::{FetchPlan, LaneChange, QueueId};
 use super::fair_queue::{FairQueue, Turn};
 use super::key_queue::Settlement;
 use super::lane::{BacklogTurns, Debts, Lane, PerLane};
+use super::ledger::Room;
 use super::rotation::Rotation;
 use super::running::{RunningBatches, StartedBatch};
 use super::shard::Shard;
@@ -128,9 +129,13 @@ impl Scheduler {
         }
     }
 
-    pub(crate) fn set_concurrency(&mut self, handlers: u32) {
-        Arc::make_mut(&mut self.settings).concurrency = handlers;
-        self.calls.set_concurrency(handlers as usize);
+    /// Adopts settings that differ only in `concurrency` and `key_batch_size`.
+    pub(crate) fn set_handlers(&mut self, settings: Arc<Settings>) {
+        self.calls.set_concurrency(settings.concurrency as usize);
+        for entry in &mut self.shards {
+            entry.shard.buffer.ledger.key_batch = Room::for_key_batch(&settings);
+        }
+        self.settings = settings;
     }
 
     pub(crate) fn add_shard(&mut self, index: u32, watermarks: Watermarks, now: Duration) -> ShardId {
@@ -416,8 +421,7 @@ impl Scheduler {
         mut hand_out: impl FnMut(Taken),
     ) {
         if lane != Lane::Fresh && !mutant!(BatchTakesAllWindows) {
-            // The windows have half of the memory. If a few long calls held it, the other handlers would idle.
-            batch.max_bytes = self.settings.max_buffer_bytes / 2 / self.settings.concurrency.max(1) as usize;
+            batch.max_bytes = self.settings.max_batch_bytes();
         }
         while !batch.is_full()
             && let Some(key) = self.next_key(batch, lane, turn, now)
@@ -434,6 +438,9 @@ impl Scheduler {
                     self.tenant_lane.start(key, batch.len - former_len, batch.expected_time - former_time)
                 }
                 Lane::Backlog | Lane::Retry => self.fair_queues[lane].start(key, turn),
+            }
+            if self.settings.key_batch_size.is_some() && !mutant!(MixKeys) {
+                batch.close();
             }
         }
     }

@@ -12,6 +12,7 @@ use super::buffer::{Buffer, FetchPlan, QueueId, Removal};
 use super::gate::{Gate, OverdueKeys};
 use super::key_queue::Settlement;
 use super::lane::{Lane, PerLane};
+use super::ledger::Room;
 use super::retained_call::RetainedCall;
 use super::slot::{Pool, Slot, StoredCount};
 use super::turns::Turns;
@@ -69,13 +70,15 @@ pub(crate) struct Shard {
 impl Shard {
     pub(super) fn new(settings: Arc<Settings>, index: u32, watermarks: Watermarks, now: Duration) -> Self {
         let gate = Gate::new(watermarks, settings.order);
+        let mut buffer = Buffer::new(
+            gate,
+            settings.max_buffer_bytes,
+            settings.read_ahead,
+            settings.tenant_separator.clone(),
+        );
+        buffer.ledger.key_batch = Room::for_key_batch(&settings);
         Shard {
-            buffer: Buffer::new(
-                gate,
-                settings.max_buffer_bytes,
-                settings.read_ahead,
-                settings.tenant_separator.clone(),
-            ),
+            buffer,
             settings,
             index,
             progress: Progress { handled_at: now, ..Progress::default() },
@@ -116,11 +119,14 @@ impl Shard {
             self.in_flight().saturating_sub(self.progress.running + self.buffer.ledger.window_messages());
         let acks_keep_up = self.finished.len() <= read_ahead / 2;
         // Wait until half a batch is free, to keep reads large. Read past it only to find other
-        // keys for idle handlers.
+        // keys for idle handlers, or the later messages of batches per key.
         let messages = if buffered <= read_ahead / 2 {
             read_ahead - buffered
         } else if has_idle_handlers && acks_keep_up && self.buffer.needs_other_keys() {
             read_ahead.min(max_buffered.saturating_sub(buffered))
+        } else if acks_keep_up && buffered + read_ahead <= max_buffered && self.buffer.may_read_for_batches()
+        {
+            read_ahead
         } else {
             return 0;
         };

@@ -56,6 +56,15 @@ pub(crate) enum Isolation {
     BatchOf(usize),
 }
 
+impl Isolation {
+    fn batch_limit(self) -> Option<usize> {
+        match self {
+            Isolation::None => None,
+            Isolation::BatchOf(size) => Some(size),
+        }
+    }
+}
+
 /// How the delivery count in Redis relates to [`Slot::attempts`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum StoredCount {
@@ -247,10 +256,7 @@ impl Slot {
 
     /// Returns the largest batch in which the message may have its next attempt, if that is limited.
     pub(super) fn batch_limit(&self) -> Option<usize> {
-        match self.isolation {
-            Isolation::None => None,
-            Isolation::BatchOf(size) => Some(size),
-        }
+        self.isolation.batch_limit()
     }
 
     /// Returns whether the message is to be dead-lettered instead of handled.
@@ -324,6 +330,11 @@ impl Parked {
     /// Returns the memory that the message needs once it is fetched, in bytes.
     pub(super) fn size(&self) -> usize {
         self.size as usize
+    }
+
+    /// See [`Slot::batch_limit`].
+    pub(super) fn batch_limit(&self) -> Option<usize> {
+        self.history.as_ref()?.isolation.batch_limit()
     }
 
     /// See [`Slot::is_repeated`].

@@ -13,6 +13,7 @@
 //! | [`handoff`] | Looks after the calls that go on afterwards |
 //! | [`reporter`] | Tells operators about blocked keys, and follows their requests |
 //! | [`reader`], [`takeover`], [`sweep`], [`epochs`], [`retained`] | Fill the buffer |
+//! | [`first_pass`] | Lets batches per key wait for a new owner's first reads |
 //! | [`skipper`] | Dead-letters or discards the messages that an operator has skipped |
 //! | [`fetcher`] | Loads parked messages again |
 //! | [`claim`] | Finds and claims pending messages for the reader, the skipper and the fetcher |
@@ -33,6 +34,7 @@ mod failed_keys;
 mod fence;
 mod fence_entry;
 mod fetcher;
+mod first_pass;
 mod handoff;
 mod key_list;
 mod reader;
@@ -383,6 +385,7 @@ impl Tasks {
         if let Some(next_retry) = context.shard().buffer.next_retry() {
             context.wake_at(next_retry);
         }
+        self.reader.first_pass.advance(context);
         self.skipper.advance(context);
         self.fetcher.advance(context);
         if !self.skipper.excludes_reader() {

@@ -13,6 +13,7 @@ use super::claim::{self, Claim, KeyRead, PendingScan, Selection};
 use super::context::Context;
 use super::epochs::{self, Awaited, AwaitedCheck};
 use super::fence_entry::Comparison;
+use super::first_pass::FirstPass;
 use super::retained::RetainedWatch;
 use super::sweep::Sweep;
 use super::takeover::Takeover;
@@ -50,6 +51,7 @@ pub(super) struct Reader {
     miscounted: Vec<(EntryId, Attempts)>,
     /// A scan of all pending messages. It must complete before new ones are read, to keep their order.
     scan: Option<PendingScan>,
+    pub(super) first_pass: FirstPass,
     sweep: Sweep,
     /// Whether the last page was one of the sweep. A read goes next, so that neither starves.
     has_just_swept: bool,
@@ -150,6 +152,7 @@ impl Reader {
             takeover_sent_at: Duration::ZERO,
             miscounted: Vec::new(),
             scan: Some(PendingScan::full()),
+            first_pass: FirstPass::NotBegun,
             sweep: Sweep::new(context),
             has_just_swept: false,
             retained: RetainedWatch::new(),
@@ -251,6 +254,7 @@ impl Reader {
         self.known_up_to = EntryId::MIN;
         self.last_read = EntryId::MIN;
         self.sweep = Sweep::new(context);
+        self.first_pass = FirstPass::NotBegun;
     }
 
     /// Like [`Self::rewind`], for a session that has a new name in the fence.

@@ -1,7 +1,6 @@
 //! A consumer whose handler runs in the parent, where it can be asked to stop but not be cancelled.
 
 use std::convert::Infallible;
-use std::num::NonZeroUsize;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -14,7 +13,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use super::frames::Outcome;
+use super::frames::{Batches, Outcome};
 use super::parent::{Call, Parent};
 
 /// The parent's event loop counts as blocked if it has not aborted a signal within this time.
@@ -76,7 +75,7 @@ struct Handler {
 pub(super) async fn run(
     id: u64,
     builder: ConsumerBuilder,
-    max_messages: Option<NonZeroUsize>,
+    batches: Option<Batches>,
     control: Arc<Control>,
     parent: Arc<Parent>,
 ) {
@@ -90,8 +89,10 @@ pub(super) async fn run(
     });
     let handle = move |messages, call_control| Arc::clone(&handler).handle(messages, call_control);
     let starting = async {
-        match max_messages {
-            Some(max) => builder.start_unstoppable_batched(max, handle).await,
+        match batches {
+            Some(Batches { max_messages, per_key }) => {
+                builder.start_unstoppable_batched(max_messages, per_key, handle).await
+            }
             None => {
                 builder
                     .start_unstoppable(move |message, call_control| handle(vec![message], call_control))

@@ -18,12 +18,20 @@ use super::settings::Settings;
 use crate::forward::Body;
 use crate::trace_context;
 
+/// The batches that a consumer's handler takes.
+#[derive(Clone, Copy, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Batches {
+    pub(super) max_messages: NonZeroUsize,
+    pub(super) per_key: bool,
+}
+
 /// A line from the parent. One with an `id` gets exactly one [`Event::Reply`].
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase", rename_all_fields = "camelCase")]
 pub(super) enum Request<'a> {
-    /// Runs a consumer, of batches if there is `max_messages`. The reply comes when it has stopped.
-    Consume { id: u64, group: String, max_messages: Option<NonZeroUsize>, settings: Settings },
+    /// Runs a consumer. The reply comes when it has stopped.
+    Consume { id: u64, group: String, batches: Option<Batches>, settings: Settings },
     /// Starts a producer.
     Produce { id: u64, settings: Settings },
     #[serde(borrow)]

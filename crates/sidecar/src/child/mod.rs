@@ -15,7 +15,6 @@ mod wills;
 
 use std::collections::HashMap;
 use std::io;
-use std::num::NonZeroUsize;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream as StdUnixStream;
 use std::process::ExitCode;
@@ -41,7 +40,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use self::consumer::Control;
-use self::frames::{Failure, Publish, Request};
+use self::frames::{Batches, Failure, Publish, Request};
 use self::group::Operation;
 use self::parent::Parent;
 use self::settings::Settings;
@@ -159,9 +158,7 @@ impl Child {
             settings.adopt_trust();
         }
         match request {
-            Request::Consume { id, group, max_messages, settings } => {
-                self.consume(id, group, max_messages, settings)
-            }
+            Request::Consume { id, group, batches, settings } => self.consume(id, group, batches, settings),
             Request::Produce { id, settings } => self.produce(id, settings),
             Request::Publish(publish) => self.publish(publish),
             Request::OpenGroup { id, group, settings } => {
@@ -178,14 +175,14 @@ impl Child {
         }
     }
 
-    fn consume(&mut self, id: u64, group: String, max_messages: Option<NonZeroUsize>, settings: Settings) {
+    fn consume(&mut self, id: u64, group: String, batches: Option<Batches>, settings: Settings) {
         let settings = match settings.into_consumer(group, self.wills.clone()) {
             Ok(settings) => settings,
             Err(failure) => return self.parent.reply(id, Err(failure)),
         };
         let control = Arc::new(Control::new(settings.may_outlive_parent));
         self.clients.lock().insert(id, Client::Consumer(Arc::clone(&control)));
-        let running = consumer::run(id, settings.builder, max_messages, control, Arc::clone(&self.parent));
+        let running = consumer::run(id, settings.builder, batches, control, Arc::clone(&self.parent));
         let clients = Arc::clone(&self.clients);
         self.consumers.spawn(async move {
             running.await;

@@ -190,6 +190,11 @@ impl StreamPlan {
         self.seed % 8 == 6 && self.mutant.is_none()
     }
 
+    /// Returns whether the handlers take batches per key, as in every seventh seed without a mutant.
+    pub(crate) fn has_batches_per_key(self) -> bool {
+        self.seed % 7 == 6 && self.mutant.is_none()
+    }
+
     /// Returns whether the first group has 100 members and 300 more keys fail, as in seeds 990 to 999 of
     /// every thousand without long jobs.
     #[must_use]

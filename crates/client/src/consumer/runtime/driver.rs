@@ -104,10 +104,10 @@ impl Driver {
         self.state.lock().sessions.get(&session).cloned()
     }
 
-    /// Tells the core how many handlers the application runs, unless it knows.
-    pub(crate) fn set_concurrency(self: &Arc<Self>, handlers: u32) {
-        if self.inspect(ConsumerCore::concurrency) != handlers {
-            self.handle(Event::ConcurrencyChanged(handlers));
+    /// Tells the core which handlers the application runs, unless it knows.
+    pub(crate) fn set_handlers(self: &Arc<Self>, concurrency: u32, key_batch_size: Option<usize>) {
+        if self.inspect(|core| core.concurrency() != concurrency || core.key_batch_size() != key_batch_size) {
+            self.handle(Event::HandlersChanged { concurrency, key_batch_size });
         }
     }
 

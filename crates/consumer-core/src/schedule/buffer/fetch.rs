@@ -27,8 +27,14 @@ pub(super) struct FetchLists {
 impl FetchLists {
     pub(super) fn push(&mut self, queue_id: QueueId, queue: &mut KeyQueue, pool: Pool, work: Duration) {
         queue.listed_in = Some(pool);
-        // Without a cost, the fair order is the one in which the queues have asked.
-        self.queues[pool].push(queue_id, Start::After { cost: Duration::ZERO, work });
+        let start = if queue.state().awaits_rest_of_batch() {
+            // The others may be waiting for the memory that the first part of its batch uses.
+            Start::First
+        } else {
+            // Without a cost, the fair order is the one in which the queues have asked.
+            Start::After { cost: Duration::ZERO, work }
+        };
+        self.queues[pool].push(queue_id, start);
     }
 
     pub(super) fn remove(&mut self, queue_id: QueueId, queue: &mut KeyQueue) {
@@ -48,7 +54,9 @@ pub(crate) struct FetchPlan {
     pub(in crate::schedule) pool: Pool,
     /// The queues of the pool's list that the plan has dealt with.
     queues: Vec<QueueId>,
-    /// Whether the next queue's first message does not fit into memory.
+    /// Those of them that want more messages than fit into memory.
+    cut_short: Vec<QueueId>,
+    /// Whether the next queue's first message, or its batch per key, does not fit into memory.
     lacks_memory: bool,
 }
 
@@ -111,27 +119,43 @@ impl Buffer {
                 break;
             }
             if let Some(queue) = self.queues.get(&queue_id) {
-                for (index, parked) in queue.next_to_fetch(&self.gate, &self.ledger).enumerate() {
-                    let is_needed_first = index == 0 && queue.slots.is_empty();
+                let goes_alone = may_exceed
+                    && queue.slots.is_empty()
+                    && plan.messages.is_empty()
+                    && self.may_exceed_share(queue, pool);
+                let lacks_memory = self
+                    .bytes_to_start(queue)
+                    .is_some_and(|bytes| !self.fits_fetched(queue, pool, plan.bytes + bytes));
+                if lacks_memory && !goes_alone {
+                    // The queue keeps its place, so that smaller messages cannot starve it.
+                    plan.lacks_memory = true;
+                    return plan;
+                }
+                let wanted = queue.next_to_fetch(&self.gate, &self.ledger).take(max - plan.messages.len());
+                for (index, parked) in wanted.enumerate() {
                     let fits = self.fits_fetched(queue, pool, plan.bytes + parked.size());
-                    let may_be_alone = may_exceed && is_needed_first && plan.messages.is_empty();
-                    if (fits || (may_be_alone && self.may_exceed_share(queue, pool)))
-                        && plan.messages.len() < max
-                    {
-                        plan.has_large_retry |= !fits && pool == Pool::Retry;
-                        plan.add(queue_id, parked);
-                    } else if is_needed_first {
-                        // The queue keeps its place, so that smaller messages cannot starve it.
-                        plan.lacks_memory = true;
-                        return plan;
-                    } else {
+                    let may_fetch = fits || (goes_alone && index == 0);
+                    if !may_fetch {
+                        plan.cut_short.push(queue_id);
                         break;
                     }
+                    plan.has_large_retry |= !fits && pool == Pool::Retry;
+                    plan.add(queue_id, parked);
                 }
             }
             plan.queues.push(queue_id);
         }
         plan
+    }
+
+    /// Returns the memory for which a queue without loaded messages waits: that of its first message, or of its
+    /// whole batch if batches are per key.
+    fn bytes_to_start(&self, queue: &KeyQueue) -> Option<usize> {
+        if !queue.slots.is_empty() {
+            return None;
+        }
+        let mut sizes = queue.next_to_fetch(&self.gate, &self.ledger).map(Parked::size);
+        if self.ledger.key_batch.is_some() { sizes.reduce(usize::saturating_add) } else { sizes.next() }
     }
 
     /// Returns whether `bytes` more may be fetched for `queue`.
@@ -172,6 +196,11 @@ impl Buffer {
 
     /// Takes the queues of `plan` off their list. Those that still need messages join it again.
     fn unlist(&mut self, plan: &FetchPlan) {
+        for queue_id in &plan.cut_short {
+            if let Some(queue) = self.queues.get_mut(queue_id) {
+                queue.accept_partial_batch();
+            }
+        }
         for queue_id in &plan.queues {
             if let Some(queue) = self.queues.get_mut(queue_id) {
                 self.to_fetch.remove(*queue_id, queue);

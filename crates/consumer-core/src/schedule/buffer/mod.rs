@@ -349,6 +349,7 @@ impl Buffer {
             self.ledger.pools[pool].windows -= 1;
         }
         let former_listing = Listing::of(queue_id, queue);
+        let was_awaiting_rest = queue.state().awaits_rest_of_batch();
         if !std::mem::replace(&mut queue.is_changed, true) {
             self.changed.push(queue_id);
         }
@@ -385,7 +386,8 @@ impl Buffer {
         self.ledger.parked_queues += usize::from(!queue.parked.is_empty());
         self.queues_lacking_memory += usize::from(queue.lacks_memory());
         queue.counted_in = queue.needs_window().then(|| queue.pool());
-        if queue.listed_in != queue.counted_in {
+        let changes_place = queue.state().awaits_rest_of_batch() != was_awaiting_rest;
+        if queue.listed_in != queue.counted_in || changes_place {
             self.to_fetch.remove(queue_id, queue);
         }
         if let Some(pool) = queue.counted_in {
@@ -462,8 +464,7 @@ impl Buffer {
         queue.unschedule();
     }
 
-    #[cfg(test)]
-    pub(super) fn is_paused(&self) -> bool {
+    pub(crate) fn is_paused(&self) -> bool {
         self.is_paused
     }
 
@@ -645,6 +646,13 @@ impl Buffer {
         self.fresh.is_empty() && self.arrivals.is_empty() && !self.queues.contains_key(&None)
     }
 
+    /// Returns whether batches are per key, and reading their later messages leaves the windows their memory.
+    pub(super) fn may_read_for_batches(&self) -> bool {
+        let ledger = &self.ledger;
+        ledger.key_batch.is_some()
+            && ledger.pools[Pool::ReadAhead].bytes < ledger.share - ledger.window_share()
+    }
+
     /// Returns whether every new message would have to wait for a parked one, whatever its key.
     pub(crate) fn is_whole_shard_waiting(&self) -> bool {
         self.ledger.parked > 0
@@ -745,6 +753,7 @@ impl Buffer {
             self.withdraw(queue_id);
         }
         let miscounted = self.miscounted();
+        let key_batch = self.ledger.key_batch;
         *self = Buffer {
             lane_changes: std::mem::take(&mut self.lane_changes),
             is_paused: self.is_paused,
@@ -758,6 +767,7 @@ impl Buffer {
             )
         };
         self.ledger.miscounted = miscounted;
+        self.ledger.key_batch = key_batch;
     }
 
     /// Returns whether the messages that are handed out may retain their keys.

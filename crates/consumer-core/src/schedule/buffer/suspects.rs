@@ -3,7 +3,6 @@
 use std::ops::Bound;
 
 use super::Buffer;
-use crate::schedule::key_state::Wait;
 
 impl Buffer {
     /// Returns whether a prime suspect would start if it had the turn.
@@ -25,10 +24,10 @@ impl Buffer {
     /// Returns whether the admitted prime suspect needs only its payload or a handler to start.
     pub(in crate::schedule) fn is_suspect_about_to_start(&self) -> bool {
         let Some((id, queue_id)) = self.last_suspect else { return false };
-        let is_about_to_start = self.queues.get(&queue_id).is_some_and(|queue| {
-            queue.first_id() == Some(id)
-                && matches!(queue.state().wait(), Some(Wait::Payload | Wait::Handler(_)))
-        });
+        let is_about_to_start = self
+            .queues
+            .get(&queue_id)
+            .is_some_and(|queue| queue.first_id() == Some(id) && queue.state().is_due());
         is_about_to_start && self.gate.admitted_suspect == Some(id) && !self.is_paused
     }
 

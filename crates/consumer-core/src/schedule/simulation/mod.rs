@@ -14,6 +14,7 @@
 //! | `backlog` | Tests that no key of the backlog lane starves |
 //! | `memory` | Tests that retries leave other keys their memory |
 //! | `tenants` | Tests that one tenant's flood delays only that tenant |
+//! | `key_batches` | Tests that a batch per key has all of its key's waiting messages |
 //! | `mutants` | Seeded mistakes, which those tests must catch |
 //!
 //! A failing schedule prints its seed. Set `TEST_SEED` to replay it.
@@ -22,6 +23,7 @@ mod backlog;
 mod fairness;
 mod handler;
 mod isolation;
+mod key_batches;
 mod measure;
 mod memory;
 mod mutants;

@@ -2,7 +2,7 @@
 
 use std::panic::catch_unwind;
 
-use super::{backlog, fairness, isolation, memory, random, tenants};
+use super::{backlog, fairness, isolation, key_batches, memory, random, tenants};
 use crate::mutants::{Mutant, activate};
 
 fn with<T>(mutant: Mutant, run: impl FnOnce() -> T) -> T {
@@ -23,6 +23,7 @@ fn random_schedules_catch_broken_rules() {
         Mutant::CountDeleted,
         Mutant::ForgetWaiting,
         Mutant::PrimeSuspectsRunTogether,
+        Mutant::MixKeys,
     ] {
         let seed = with(mutant, || random::first_failing_seed(random::SEEDS));
         println!("{mutant:?} is caught by seed {}", seed.unwrap_or_else(|| panic!("{mutant:?} survives")));
@@ -31,7 +32,7 @@ fn random_schedules_catch_broken_rules() {
 
 #[test]
 fn scenarios_catch_unfair_turns() {
-    let scenarios: [(Mutant, fn()); 20] = [
+    let scenarios: [(Mutant, fn()); 22] = [
         (Mutant::CountCalls, isolation::key_that_fails_once_catches_up_beside_keys_that_time_out),
         (Mutant::RetriesTakeAllHandlers, isolation::keys_that_time_out_leave_handlers_for_the_others),
         (Mutant::MixRetries, isolation::retry_shares_no_batch_with_keys_that_time_out),
@@ -54,6 +55,8 @@ fn scenarios_catch_unfair_turns() {
         (Mutant::FreshFirst, fairness::retry_does_not_wait_for_a_backlog),
         (Mutant::TenantsShareCalls, tenants::slow_calls_win_a_flood_no_more_handlers),
         (Mutant::FewestRunningAlone, tenants::call_that_hangs_does_not_stop_its_tenant),
+        (Mutant::StartPartialBatch, key_batches::batch_may_need_several_fetches),
+        (Mutant::AwaitBatchWithoutMemory, key_batches::batch_does_not_wait_for_the_memory_of_a_long_call),
         (Mutant::KeepBatchesSmall, fairness::batches_recover_from_an_outage),
     ];
     for (mutant, scenario) in scenarios {

@@ -113,6 +113,7 @@ impl Oracle {
                 assert_eq!(other, None, "isolation: {number} starts beside another prime suspect");
             }
         }
+        assert!(by_sequence.len() == 1 || !self.setup.is_per_key, "batch limit: {batch:?} has several keys");
         for (sequence, numbers) in by_sequence {
             assert!(numbers.len() <= self.setup.limits.per_key, "batch limit: {numbers:?} share a key");
             let previous = self.last_batch.insert(sequence, numbers).unwrap_or_default();

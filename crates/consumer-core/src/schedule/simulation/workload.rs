@@ -49,6 +49,8 @@ pub(super) struct Setup {
     pub(super) shards: usize,
     pub(super) concurrency: usize,
     pub(super) limits: BatchLimits,
+    /// Whether each batch has the waiting messages of one key.
+    pub(super) is_per_key: bool,
     /// Whether the application sets no `concurrency`, and settles a batch's messages one by one.
     pub(super) is_pull: bool,
     /// Whether a batch takes the sum of its messages' times, rather than the longest of them.
@@ -76,6 +78,7 @@ impl Default for Setup {
             shards: 4,
             concurrency: 16,
             limits: BatchLimits { messages: 1, per_key: 1 },
+            is_per_key: false,
             is_pull: false,
             is_serial: false,
             order: Order::Key,
@@ -104,6 +107,7 @@ impl Setup {
         Settings {
             consumer_group: "g".to_owned(),
             concurrency: if self.is_pull { 1 } else { self.concurrency as u32 },
+            key_batch_size: self.is_per_key.then_some(self.limits.per_key),
             order: self.order,
             tenant_separator: self.has_tenants.then(|| ":".to_owned()),
             read_ahead: self.read_ahead,
@@ -223,6 +227,7 @@ pub(super) fn random_setup(rng: &mut StdRng) -> Setup {
         failure_rate: pick(rng, &[0.02, 0.2, 0.6]),
         has_crashes: rng.random_bool(0.4),
         has_tenants: rng.random_bool(0.5),
+        is_per_key: messages > 1 && rng.random_bool(0.5),
         ..Setup::default()
     }
 }

@@ -44,10 +44,15 @@ impl StreamWorld {
     pub(super) fn random_options(&mut self, group: usize, member_index: usize) -> Options {
         let kinds = [(4, HandlerKind::Stoppable), (4, HandlerKind::Unstoppable), (2, HandlerKind::Pull)];
         let handler = self.rng.weighted(&kinds).unwrap_or(HandlerKind::Stoppable);
-        let messages = if self.rng.chance(0.3) { 2 + self.rng.below(5) } else { 1 };
+        let is_per_key = self.plan.has_batches_per_key()
+            && handler != HandlerKind::Pull
+            && self.params.order == Order::Key;
+        let messages = if is_per_key || self.rng.chance(0.3) { 2 + self.rng.below(5) } else { 1 };
         let per_key = if handler == HandlerKind::Pull { 1 } else { messages };
+        let mut core = self.random_settings(group, member_index);
+        core.key_batch_size = is_per_key.then_some(messages);
         Options {
-            core: self.random_settings(group, member_index),
+            core,
             handler,
             limits: BatchLimits { messages, per_key },
             is_slow: self.rng.chance(0.2),

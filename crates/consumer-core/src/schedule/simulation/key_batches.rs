@@ -1,0 +1,94 @@
+//! Tests that a batch per key has all of its key's waiting messages, wherever they wait.
+
+use std::iter::repeat_n;
+use std::time::Duration;
+
+use super::measure::{light_traffic, world};
+use super::workload::{Key, Message, Setup, millis, seconds};
+use super::world::World;
+use crate::model::settings::BatchLimits;
+
+fn per_key(messages: usize) -> Setup {
+    Setup { limits: BatchLimits { messages, per_key: messages }, is_per_key: true, ..Setup::default() }
+}
+
+/// Returns a message, and `later` ones that are published a second after it.
+fn conversation(key: Key, turn: Duration, later: usize) -> impl Iterator<Item = Message> {
+    let first = Message::new(key, turn);
+    repeat_n(Message { published_at: seconds(1), ..first }, later).chain([first])
+}
+
+fn sizes_of(world: &World, key: Key) -> Vec<usize> {
+    world.calls_with(|message| message.key == Some(key)).map(|call| call.numbers.len()).collect()
+}
+
+#[test]
+fn messages_behind_a_long_call_come_together() {
+    for (keys, turn) in [(1, seconds(6)), (1, seconds(120)), (300, seconds(6))] {
+        let setup = Setup { concurrency: 300, ..per_key(100) };
+        let mut world = world(setup, (0..keys).flat_map(|key| conversation(key, turn, 4)));
+        world.run_to_end();
+        assert!((0..keys).all(|key| sizes_of(&world, key) == [1, 4]));
+        assert!(world.now < 2 * turn + millis(50));
+    }
+}
+
+#[test]
+fn messages_of_keys_that_wait_for_a_handler_come_together() {
+    for has_tenants in [false, true] {
+        let messages = (0..2_000).flat_map(|key| conversation(key, seconds(2), 4));
+        let messages = messages.map(|message| Message { tenant: Some(0), ..message });
+        let mut world = world(Setup { has_tenants, ..per_key(100) }, messages);
+        world.run_to_end();
+        assert_eq!(world.calls.len(), 2_000 + world.setup.concurrency);
+    }
+}
+
+#[test]
+pub(super) fn batch_may_need_several_fetches() {
+    let mut world = world(per_key(500), conversation(0, seconds(6), 800));
+    world.run_to_end();
+    assert_eq!(sizes_of(&world, 0), [1, 500, 300]);
+}
+
+#[test]
+fn batch_does_not_wait_for_new_messages() {
+    let message = |index| Message { published_at: millis(index), ..Message::new(0, seconds(1)) };
+    let mut world = world(per_key(10_000), (0..3_000).map(message));
+    world.run_to_end();
+    assert!(world.calls.windows(2).all(|pair| pair[1].started_at < pair[0].ends_at + millis(20)));
+}
+
+#[test]
+fn batch_ends_at_a_handlers_part_of_the_memory() {
+    let messages = conversation(0, seconds(6), 10).map(|message| Message { size: 500_000, ..message });
+    let mut world = world(per_key(100), messages);
+    world.run_to_end();
+    assert_eq!(sizes_of(&world, 0), [1, 4, 4, 2]);
+}
+
+#[test]
+pub(super) fn batch_does_not_wait_for_the_memory_of_a_long_call() {
+    let setup = Setup { shards: 1, share: 400_000, ..per_key(100) };
+    let large = Message { size: 399_000, published_at: seconds(2), ..Message::new(1, seconds(300)) };
+    let mut world = world(setup, conversation(0, seconds(6), 4).chain([large]));
+    world.run_until(seconds(20));
+    assert_eq!(sizes_of(&world, 0), [1, 2, 2]);
+}
+
+#[test]
+fn keys_take_turns_with_whole_batches_if_memory_is_short() {
+    let setup = Setup { shards: 1, share: 400_000, ..per_key(10) };
+    let mut world = world(setup, (0..30_000).map(|index| Message::new(index % 300, seconds(1))));
+    world.run_to_end();
+    let in_whole_batches = 10 * world.calls.iter().filter(|call| call.numbers.len() == 10).count();
+    assert!(in_whole_batches > 24_000, "{in_whole_batches}");
+}
+
+#[test]
+fn other_keys_pass_long_backlogs() {
+    let backlogs = (0..8).flat_map(|key| conversation(key, seconds(2), 2_000));
+    let mut world = world(per_key(100), backlogs.chain(light_traffic(seconds(20))));
+    world.run_to_end();
+    assert!(world.longest_healthy_wait(Duration::ZERO) < millis(100));
+}
