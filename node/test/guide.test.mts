@@ -58,7 +58,7 @@ before(async () => {
     }
   }
   // The examples of each of these guides form one program.
-  for (const guide of ["testing", "webhooks"]) {
+  for (const guide of ["testing", "webhooks", "chat"]) {
     await writeFile(`build/guide/${guide}.mts`, (await readExamples(guide)).join("\n"));
   }
   const compilerOptions = { strict: true, target: "es2022", module: "nodenext", types: ["node"] };
@@ -147,6 +147,35 @@ test("the webhook guide disables a dead endpoint and resends its events", async 
   await waitFor(async () => (await guide.describe("acme")).startsWith("No events are stuck."));
   child.kill("SIGTERM");
   assert.deepEqual(await once(child, "exit"), [0, null]);
+});
+
+test("the chat guide joins waiting lines and stops a turn", async (context) => {
+  await using deployment = await Deployment.start();
+  const lines = await deployment.createStream("chat-lines", "assistant");
+  process.env.APP_REDIS_URL = deployment.urls.redis;
+  // The model refuses its first call, and never answers "essay".
+  const model = 'if (refusals-- > 0) throw new RateLimited(); await sleep(lines[0] === "essay" ? 6e5 : 6e3';
+  const source = (await readFile("build/guide/chat.mjs", "utf8")).replace(/await sleep\(6_?000/, model);
+  await writeFile("build/guide/chat-worker.mjs", `${source}\nlet refusals = 1;\nawait work();`);
+  const worker = await start(context, "chat-worker");
+  const guide = await import(pathToFileURL("build/guide/chat.mjs").href);
+
+  const first = guide.ask("alice", "hello");
+  await waitFor(() => worker.output.includes("alice: answering hello"));
+  const later = await Promise.all([1, 2, 3, 4].map(() => guide.ask("alice", "more")));
+  assert.equal(await first, "You said: hello");
+  assert.deepEqual(later, Array(4).fill("You said: more, more, more, more"));
+
+  await lines.publish("alice", { id: "unanswered", text: "essay" });
+  await waitFor(() => worker.output.includes("alice: answering essay"));
+  await guide.stop("alice");
+  assert.equal(await guide.ask("alice", "bye"), "You said: bye");
+
+  await guide.producer.close();
+  worker.child.kill("SIGTERM");
+  assert.deepEqual(await once(worker.child, "close"), [0, null]);
+  assert.equal(worker.output.match(/answering/g)?.length, 4);
+  assert.deepEqual(await lines.deadLetters(), []);
 });
 
 test("the failures guide gives up, postpones and retries", async (context) => {

@@ -1,5 +1,6 @@
 """Runs the clients from the documentation."""
 
+import asyncio
 import json
 import os
 import queue
@@ -24,6 +25,7 @@ import rsc
 GUIDE = "docs/guides/python.md"
 TUTORIAL = "docs/getting-started.md"
 BATCHES = "docs/guides/batches.md"
+CHAT = "docs/guides/chat.md"
 CRASHES = "docs/guides/crashes.md"
 FAILURES = "docs/guides/failures.md"
 TENANTS = "docs/guides/tenants.md"
@@ -219,6 +221,45 @@ def test_webhook_guide_disables_a_dead_endpoint_and_resends_its_events(
 
     dispatcher.process.send_signal(signal.SIGTERM)
     dispatcher.finish()
+
+
+def test_chat_guide_joins_waiting_lines_and_stops_a_turn(
+    servers: Servers, new_stream: Callable[..., Stream], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    stream = new_stream(name="chat-lines", group="assistant")
+    monkeypatch.setenv("RSC_COORDINATOR", stream.urls["coordinator"])
+    monkeypatch.setenv("RSC_REDIS_URL", stream.urls["redis"])
+    source = "".join(snippet(CHAT, index) for index in range(4))
+    source = source.replace("APP_REDIS_URL", "RSC_REDIS_URL")
+    # The model refuses its first call, and never answers "essay".
+    model = """if refusals: raise refusals.pop()
+    await asyncio.sleep(600 if "essay" in lines else 6)"""
+    source = source.replace("await asyncio.sleep(6)", model)
+    worker = start(servers, f"{source}refusals = [RateLimited()]\nasyncio.run(work())", stream)
+    guide: dict[str, Any] = {}
+    exec(source, guide)
+
+    async def start_turn(text: str) -> asyncio.Task[str]:
+        answer = asyncio.create_task(guide["ask"]("alice", text))
+        await asyncio.to_thread(worker.wait_for, f"alice: answering {text}")
+        return answer
+
+    async def chat() -> None:
+        async with guide["producer"], asyncio.timeout(90):
+            first = await start_turn("hello")
+            later = await asyncio.gather(*(guide["ask"]("alice", "more") for _ in range(4)))
+            assert await first == "You said: hello"
+            assert later == ["You said: more, more, more, more"] * 4
+
+            unanswered = await start_turn("essay")
+            await guide["stop"]("alice")
+            assert await guide["ask"]("alice", "bye") == "You said: bye"
+            assert unanswered.cancel()
+
+    asyncio.run(chat())
+    worker.process.send_signal(signal.SIGTERM)
+    assert worker.finish().count("answering") == 4
+    assert stream.dead_letters() == []
 
 
 def test_failures_guide_gives_up_postpones_and_retries(
