@@ -68,7 +68,7 @@ error_codes! {
     /// The request needs messages, and the coordinator runs with the memory store, which has none.
     ///
     /// This applies to resizes, seeks, retention, repairs, skips, dead letters, offsets and deleting
-    /// data. Run the coordinator with `--store redis`. `rsc dev` uses Redis if it is installed.
+    /// data. Run the coordinator with `--store redis`.
     StoreHasNoMessages = ("STORE_HAS_NO_MESSAGES", 400, FixRequest),
     /// The credentials are missing, wrong or expired.
     ///

@@ -94,12 +94,15 @@ async fn publish_orders(producer: &Producer, shop: &Mutex<Shop>) {
 
 /// Prints rows until that fails.
 async fn print_progress(shop: &Mutex<Shop>) -> io::Result<()> {
+    // After `make dev`, this program is not on the PATH.
+    let program = std::env::args_os().next().unwrap_or_else(|| "rsc".into());
+    let program = program.display();
     writeln!(
         io::stdout(),
         "\n{CUSTOMERS} customers place orders. When {FAILING_CUSTOMER} fails, only its own orders wait.\n\
          Find the key in the console and press Retry, or run:\n  \
-         rsc pending {STREAM} {GROUP}\n  \
-         rsc retry {STREAM} {GROUP} --key {FAILING_CUSTOMER}\n"
+         {program} pending {STREAM} {GROUP}\n  \
+         {program} retry {STREAM} {GROUP} --key {FAILING_CUSTOMER}\n"
     )?;
     loop {
         sleep(ROW_INTERVAL).await;

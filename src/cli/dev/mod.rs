@@ -87,11 +87,15 @@ fn parse_seconds(text: &str) -> Result<Duration, humantime::DurationError> {
 
 fn loopback_address(text: &str) -> Result<SocketAddr, &'static str> {
     let address: SocketAddr =
-        text.parse().map_err(|_| "expected an address such as 127.0.0.1:8080 or [::1]:8080")?;
-    if address.ip().is_loopback() {
-        return Ok(address);
+        text.parse().map_err(|_| "expected an address such as 127.0.0.1:9000 or [::1]:9000")?;
+    if !address.ip().is_loopback() {
+        return Err("rsc dev has no authentication, so it requires a loopback address");
     }
-    Err("rsc dev has no authentication, so it requires a loopback address")
+    // A client without settings would use this coordinator together with someone else's Redis.
+    if address.port() == Ports::DEFAULT.coordinator {
+        return Err("rsc dev uses the default port only together with that of Redis, so leave out --listen");
+    }
+    Ok(address)
 }
 
 /// Runs until the command exits or, without a command, until a signal arrives or `--seconds` elapse.

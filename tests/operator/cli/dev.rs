@@ -270,12 +270,13 @@ fn reports_programs_that_cannot_run() {
 
 #[test]
 fn rejects_invalid_arguments() {
-    let bad: [&[&str]; 7] = [
+    let bad: [&[&str]; 8] = [
         &["{chat}"],
         &["--", "true"],
         &["chat", "bot", "python", "worker.py"],
         &["--listen", "0.0.0.0:0"],
         &["--listen", "localhost:0"],
+        &["--listen", "127.0.0.1:8080", "--seconds", "1"],
         &["--seconds", "-1"],
         &["--listen", "127.0.0.1:0", "--log-filter", "x=y=z"],
     ];
