@@ -6,7 +6,8 @@ import { createRequire } from "node:module";
 import { createInterface } from "node:readline";
 import { setTimeout as sleep } from "node:timers/promises";
 
-const CONCURRENCY = 64;
+const CONCURRENCY = Number(process.env.CONCURRENCY);
+const TENANT_SEPARATOR = process.env.TENANT_SEPARATOR;
 const PROGRESS_EVERY = 1_000;
 
 const [system, role, directory] = process.argv.slice(2);
@@ -26,7 +27,10 @@ async function handle({ seconds, fails, sentAt }) {
 function rsc() {
   const { Consumer, Producer } = require(directory);
   const producer = new Producer("orders");
-  const consumer = new Consumer("orders", "billing", { concurrency: CONCURRENCY });
+  const options = { concurrency: CONCURRENCY };
+  // The baseline's package does not have this option.
+  if (TENANT_SEPARATOR) options.tenantSeparator = TENANT_SEPARATOR;
+  const consumer = new Consumer("orders", "billing", options);
   return {
     publish: (key, order) => producer.publish(key, order),
     consume: () => consumer.run((message) => handle(message.data)),

@@ -10,7 +10,8 @@ import os
 import sys
 import time
 
-CONCURRENCY = 64
+CONCURRENCY = int(os.environ["CONCURRENCY"])
+TENANT_SEPARATOR = os.environ["TENANT_SEPARATOR"]
 PROGRESS_EVERY = 1_000
 
 handled = 0
@@ -43,7 +44,11 @@ async def run_rsc(role: str) -> None:
             for line in sys.stdin:
                 await producer.publish_batch(map(tuple, json.loads(line)))
         return
-    async with rsc.AsyncConsumer("orders", "billing", concurrency=CONCURRENCY) as consumer:
+    options: dict[str, object] = {"concurrency": CONCURRENCY}
+    # The baseline's package does not have this option.
+    if TENANT_SEPARATOR:
+        options["tenant_separator"] = TENANT_SEPARATOR
+    async with rsc.AsyncConsumer("orders", "billing", **options) as consumer:
         await consumer.run(lambda message: handle(message.data))
 
 

@@ -6,6 +6,7 @@ message of a healthy key, whose wait is measured.
 
 A worker prints `["probe", sentAt, startedAt]` when it has handled a probe, and
 `["progress", count, time]` after its first success and every thousandth. Times are Unix seconds.
+It takes its options from the variables `CONCURRENCY` and `TENANT_SEPARATOR`.
 """
 
 import contextlib
@@ -41,6 +42,9 @@ class Contender:
     build: Path
     # Where the Node application finds its packages. `None` selects the Python application.
     node_packages: Path | None = None
+    concurrency: int = 64
+    # Empty for a consumer without tenants.
+    tenant_separator: str = ""
 
     def command(self, role: str) -> list[str | Path]:
         if self.node_packages:
@@ -125,6 +129,8 @@ class Trial:
             "RSC_REDIS_URL": deployment.redis_url,
             "PATH": f"{contender.build}:{os.environ['PATH']}",
             "PYTHONPATH": str(contender.build / "python"),
+            "CONCURRENCY": str(contender.concurrency),
+            "TENANT_SEPARATOR": contender.tenant_separator,
         }
 
     def start(self, role: str) -> Application:
