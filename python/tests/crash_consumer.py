@@ -21,6 +21,7 @@ parser.add_argument("--redis-mode", default="standalone")
 parser.add_argument("--coordinator", action="append")
 parser.add_argument("--concurrency", type=int)
 parser.add_argument("--fail-every", type=int)
+parser.add_argument("--tenant-separator")
 arguments = parser.parse_args()
 
 attempts = itertools.count(1)
@@ -92,6 +93,7 @@ options: dict[str, Any] = {
     "retry_delay": arguments.retry_delay,
     "retry_for": arguments.retry_for,
     "handoff_wait": arguments.handoff_wait,
+    "tenant_separator": arguments.tenant_separator,
     **{f"on_{event}": callback(event) for event in ("assigned", "revoked", "lost")},
 }
 # Without these flags, the client reads the variables of `rsc init`.

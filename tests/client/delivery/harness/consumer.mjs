@@ -8,7 +8,7 @@ import { parseArgs } from "node:util";
 import rsc from "../../../../node/dist/index.js";
 import { work } from "./handler.mjs";
 
-const FLAGS = ["log", "member-id", "concurrency", "retry-for", "handoff-wait"];
+const FLAGS = ["log", "member-id", "concurrency", "retry-for", "handoff-wait", "tenant-separator"];
 const options = Object.fromEntries(FLAGS.map((flag) => [flag, { type: "string" }]));
 const { values: flags, positionals } = parseArgs({ options, allowPositionals: true });
 const [stream, group] = positionals;
@@ -56,5 +56,6 @@ await new rsc.Consumer(stream, group, {
   concurrency: flags.concurrency && Number(flags.concurrency),
   retryFor: flags["retry-for"],
   handoffWait: flags["handoff-wait"],
+  tenantSeparator: flags["tenant-separator"],
 }).run(handle);
 for (const shard of sessions.keys()) endSession(shard);

@@ -8,7 +8,7 @@ use rsc_protocol::hash::shard_of;
 use rsc_testkit::wait_for;
 
 use super::Soak;
-use super::traffic::{Dependency, Order, UPSTREAM_TIMEOUT};
+use super::traffic::{Dependency, Order, TENANT_SEPARATOR, UPSTREAM_TIMEOUT};
 use super::workers::{KINDS, Kind};
 use crate::delivery::harness::{Outcome, now_us};
 use crate::production::{GROUP, STREAM};
@@ -32,6 +32,13 @@ const REQUESTED_RETRY_WITHIN: Duration = Duration::from_secs(20);
 /// More than a consumer buffers for a failing key, so that a part of the backlog waits in Redis.
 const SKIPPED_BACKLOG: usize = 300;
 const BUSY_KEYS: usize = 50;
+/// At 100 ms each, half a minute of work for all handlers.
+const FLOOD_KEYS: usize = 20_000;
+/// A burst is published in parts of this size, so that the steady traffic goes on meanwhile.
+const PUBLISHED_AT_ONCE: usize = 50;
+const FAILING_KEYS_IN_RESIZE: usize = 500;
+/// The waits during a resize are not counted, so those keys go on failing for this long after it.
+const FAILING_AFTER_RESIZE: Duration = Duration::from_secs(10);
 /// The keys of each shard whose calls time out. A worker has two shards, and so 40 such keys.
 const TIMING_OUT_PER_SHARD: usize = 20;
 /// Those of them that begin at once, and then take all but two of a worker's 16 handlers.
@@ -67,11 +74,14 @@ pub(super) enum Event {
     BusyKeys,
     /// Beside those busy keys, the application of a worker of each kind is killed.
     Crashes,
+    /// One tenant publishes to thousands of keys at once.
+    TenantFlood,
     /// Every worker has more keys whose calls time out than it has handlers.
     Timeouts,
     /// Workers are added under a backlog, and removed afterwards.
     ScaleOut,
-    /// Shards and workers are added under a backlog, and the shards are removed under another one.
+    /// Shards and workers are added under a backlog, while hundreds of keys are failing. The shards are
+    /// removed under another backlog.
     Resize,
     /// A sentinel gets a plain `SENTINEL FAILOVER`.
     PlannedFailover,
@@ -84,7 +94,7 @@ pub(super) enum Event {
 }
 
 /// The failovers come last, because an outage of Redis silences other alerts for five minutes.
-pub(super) const ROUND: [Event; 15] = [
+pub(super) const ROUND: [Event; 16] = [
     Event::Deploy,
     Event::BadMessage,
     Event::BacklogSkip,
@@ -93,6 +103,7 @@ pub(super) const ROUND: [Event; 15] = [
     Event::DeployDuringJobs,
     Event::BusyKeys,
     Event::Crashes,
+    Event::TenantFlood,
     Event::Timeouts,
     Event::DatabaseOutage,
     Event::ScaleOut,
@@ -114,11 +125,12 @@ impl Event {
             Event::DeployDuringJobs => "Deploy during jobs".to_owned(),
             Event::BusyKeys => format!("{BUSY_KEYS} busy keys"),
             Event::Crashes => "kill -9 of consumers".to_owned(),
+            Event::TenantFlood => "A tenant's flood".to_owned(),
             Event::Timeouts => "Keys time out".to_owned(),
             Event::DatabaseOutage => "Database outage".to_owned(),
             Event::BadRelease => "Bad release".to_owned(),
             Event::ScaleOut => "Consumers added".to_owned(),
-            Event::Resize => "Two resizes".to_owned(),
+            Event::Resize => format!("Resizes, {FAILING_KEYS_IN_RESIZE} keys fail"),
             Event::PlannedFailover => "Planned failover".to_owned(),
             Event::Failover => "Redis master killed".to_owned(),
         }
@@ -135,7 +147,8 @@ impl Event {
     /// Returns whether an alert or an error of the group is true during the event. The
     /// [`LASTING_ALERTS`] always are.
     pub(super) fn justifies(self, alert: &str) -> bool {
-        if self.must_page() {
+        // The keys that fail during the resize outnumber the steady ones.
+        if self.must_page() || self == Event::Resize {
             return ["FAILING", OUTAGE_PAGE].contains(&alert);
         }
         self.is_failover() && alert == "RscRedisUnreachable"
@@ -153,6 +166,7 @@ impl Soak {
             Event::DeployDuringJobs => self.deploy_during_jobs().await,
             Event::BusyKeys => self.publish_busy_keys().await,
             Event::Crashes => self.crashes().await,
+            Event::TenantFlood => self.tenant_flood().await,
             Event::Timeouts => self.timeouts().await,
             Event::ScaleOut => self.scale_out().await,
             Event::Resize => self.resize().await,
@@ -274,10 +288,19 @@ impl Soak {
 
     async fn publish_busy_keys(&self) {
         let order = |key| Order { work: Duration::from_millis(100), ..Order::new(&format!("busy-{key}")) };
-        let one_each: Vec<Order> = (0..BUSY_KEYS).map(order).collect();
-        // In small parts, so that the steady traffic goes on meanwhile.
-        for _ in 0..300 {
-            self.traffic.publish(&one_each).await;
+        self.publish_burst((0..BUSY_KEYS).cycle().take(300 * BUSY_KEYS).map(order)).await;
+    }
+
+    async fn tenant_flood(&self) {
+        let work = Duration::from_millis(100);
+        let order = |key| Order { work, ..Order::new(&format!("acme{TENANT_SEPARATOR}order-{key}")) };
+        self.publish_burst((0..FLOOD_KEYS).map(order)).await;
+    }
+
+    async fn publish_burst(&self, orders: impl Iterator<Item = Order>) {
+        let orders: Vec<Order> = orders.collect();
+        for part in orders.chunks(PUBLISHED_AT_ONCE) {
+            self.traffic.publish(part).await;
         }
     }
 
@@ -327,6 +350,11 @@ impl Soak {
     async fn resize(&mut self) {
         let shard_count = self.traffic.ledger().keys.len();
         let wait = ["--wait", "--timeout", "5m"];
+        let followers = (0..FAILING_KEYS_IN_RESIZE).map(|key| Order::new(&format!("unreachable-{key}")));
+        let failing = followers.clone().map(|order| Order { dependency: Dependency::Endpoint, ..order });
+        self.begin_outage(Dependency::Endpoint);
+        self.publish_burst(failing).await;
+
         let backlog = self.publish_backlog().await;
         let started_us = now_us();
         self.scale(shard_count * 2, &[]);
@@ -334,6 +362,10 @@ impl Soak {
         // Repeating the request only waits for the resize to end.
         self.scale(shard_count * 2, &wait);
         self.exclude_since(started_us);
+        // About half of these go to new shards, and would succeed there if their keys were not held.
+        self.publish_burst(followers).await;
+        self.pass(FAILING_AFTER_RESIZE).await;
+        self.end_outage(Dependency::Endpoint);
         self.remove_workers_after(backlog, usual).await;
 
         self.publish_backlog().await;

@@ -16,6 +16,7 @@ use tokio::task::JoinHandle;
 use super::now;
 use crate::delivery::harness::{Published, Status, now_us};
 
+pub(super) const TENANT_SEPARATOR: &str = ":";
 const KEYS: u32 = 61;
 /// Together, 30 messages and 237 kB a second.
 const INTERVAL: Duration = Duration::from_millis(200);
@@ -157,8 +158,16 @@ impl Traffic {
     }
 }
 
+/// A third of the steady keys have no tenant, and the others belong to one of two.
+fn steady_key(number: u32) -> String {
+    match number % 3 {
+        0 => format!("customer-{number}"),
+        shop => format!("shop-{shop}{TENANT_SEPARATOR}customer-{number}"),
+    }
+}
+
 async fn publish_steadily(shared: Arc<Shared>) {
-    let order = |key| Order { is_steady: true, ..Order::new(&format!("customer-{key}")) };
+    let order = |key| Order { is_steady: true, ..Order::new(&steady_key(key)) };
     let mut orders = (0..KEYS).cycle().map(order);
     let mut interval = tokio::time::interval(INTERVAL);
     while !shared.is_stopping.load(Ordering::Relaxed) {

@@ -1,4 +1,5 @@
-//! The application's consumers, with the default settings plus `retry_for` and `handoff_wait`.
+//! The application's consumers, with the default settings plus `retry_for`, `handoff_wait` and
+//! `tenant_separator`.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -8,6 +9,7 @@ use std::time::Duration;
 
 use rsc_testkit::{free_port, rsc_path};
 
+use super::traffic::TENANT_SEPARATOR;
 use crate::delivery::harness::{
     Application, ConsumerProcess, HandlerCall, Outcome, ProcessHistory, id, python_consumer,
 };
@@ -98,6 +100,7 @@ impl Workers {
         for (flag, duration) in [("--retry-for", RETRY_FOR), ("--handoff-wait", HANDOFF_WAIT)] {
             command.arg(flag).arg(format!("{}ms", duration.as_millis()));
         }
+        command.args(["--tenant-separator", TENANT_SEPARATOR]);
         production.connect(&mut command);
         let log = self.root.join(format!("{name}.log"));
         let mut process = ConsumerProcess::spawn(&name, command, log, Arc::default());
