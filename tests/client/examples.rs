@@ -54,7 +54,8 @@ impl Fixture {
         );
         let stdout = NamedTempFile::new().unwrap();
         let mut command = Command::new(program);
-        command.args(arguments).args([self.daemon.url(), self.redis.url()]);
+        command.args(arguments);
+        command.envs([("RSC_COORDINATOR", self.daemon.url()), ("RSC_REDIS_URL", self.redis.url())]);
         command.stdin(Stdio::null()).stdout(stdout.reopen().unwrap());
         Example { child: ChildGuard::new(command.spawn().unwrap()), stdout }
     }

@@ -4,7 +4,7 @@
 //! cargo run --example consume -- order-events billing
 //! ```
 //!
-//! Arguments: `[STREAM] [GROUP] [COORDINATOR_URL] [REDIS_URL]`. `README.md` shows how to create the
+//! Arguments: `[STREAM] [GROUP]`. `README.md` shows how to create the
 //! stream and publish the messages.
 #![expect(clippy::print_stdout, reason = "the example prints its results")]
 
@@ -18,11 +18,7 @@ async fn main() -> Result<(), BoxError> {
     let mut argument = |default: &str| arguments.next().unwrap_or_else(|| default.to_owned());
     let stream = argument("order-events");
     let group = argument("billing");
-    let coordinator = argument("http://127.0.0.1:8080");
-    let redis = argument("redis://127.0.0.1:6379");
     let consumer = Consumer::builder()
-        .coordinator(coordinator)
-        .redis(redis)
         .stream(stream)
         .group(group)
         .on_assigned(|shard: Shard| async move { println!("+ {}", shard.stream_key()) })

@@ -8,7 +8,7 @@
 //! cargo run --example fencing -- order-events billing
 //! ```
 //!
-//! Arguments: `[STREAM] [GROUP] [COORDINATOR_URL] [REDIS_URL]`. `README.md` shows how to create the
+//! Arguments: `[STREAM] [GROUP]`. `README.md` shows how to create the
 //! stream and publish the messages.
 #![expect(clippy::print_stdout, reason = "the example prints its results")]
 
@@ -43,13 +43,11 @@ async fn main() -> Result<(), BoxError> {
     let mut argument = |default: &str| arguments.next().unwrap_or_else(|| default.to_owned());
     let stream = argument("order-events");
     let group = argument("billing");
-    let coordinator = argument("http://127.0.0.1:8080");
-    let redis = argument("redis://127.0.0.1:6379");
+    let redis = std::env::var("RSC_REDIS_URL").unwrap_or_else(|_| "redis://127.0.0.1:6379".to_owned());
     let mut database = redis::Client::open(redis.as_str())?.get_multiplexed_async_connection().await?;
     // Tokens are comparable only within a group.
     let table = format!("accounts:{stream}:{group}");
-    let builder =
-        || Consumer::builder().coordinator(&coordinator).redis(&redis).stream(&stream).group(&group);
+    let builder = || Consumer::builder().stream(&stream).group(&group);
 
     // The first owner leaves before it has written.
     let first = builder().subscribe().await?;

@@ -4,7 +4,7 @@
 //! cargo run --example produce -- order-events
 //! ```
 //!
-//! Arguments: `[STREAM] [COORDINATOR_URL] [REDIS_URL]`. `README.md` shows how to create the stream.
+//! Arguments: `[STREAM]`. `README.md` shows how to create the stream.
 #![expect(clippy::print_stdout, reason = "the example prints its results")]
 
 use rsc_client::producer::{Message, Producer};
@@ -16,12 +16,8 @@ struct Order {
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let mut arguments = std::env::args().skip(1);
-    let mut argument = |default: &str| arguments.next().unwrap_or_else(|| default.to_owned());
-    let stream = argument("order-events");
-    let coordinator = argument("http://127.0.0.1:8080");
-    let redis = argument("redis://127.0.0.1:6379");
-    let producer = Producer::builder().coordinator(coordinator).redis(redis).stream(stream).start().await?;
+    let stream = std::env::args().nth(1).unwrap_or_else(|| "order-events".to_owned());
+    let producer = Producer::builder().stream(stream).start().await?;
     for number in 0..100 {
         let key = format!("customer-{}", number % 10);
         match producer.publish(&key, &Order { number }).await {
