@@ -242,7 +242,7 @@ pub(crate) fn create_command(stream: &str, group: Option<&str>) -> String {
 fn hint(code: &str) -> &'static str {
     match ErrorCode::from_name(code) {
         Some(ErrorCode::Unauthorized) => "; check the source of the client's token",
-        Some(ErrorCode::Forbidden) => "; check the roles and streams of the client's user",
+        Some(ErrorCode::Forbidden) => "; check the roles, streams and group of the client's user",
         Some(ErrorCode::GroupMetadataMissing | ErrorCode::GroupMetadataCorrupt) => {
             "; ask an operator to run `rsc doctor`"
         }

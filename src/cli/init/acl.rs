@@ -114,7 +114,7 @@ fn key_patterns(rules: &str) -> impl Iterator<Item = &str> {
 }
 
 /// Returns whether one Redis key can belong to both streams or patterns, as `order-events:eu:0` belongs to
-/// `orders` and `order-events:eu`.
+/// `order-events` and `order-events:eu`.
 pub(super) fn share_keys(one: &str, other: &str) -> bool {
     // A user has the pattern `<stream>:*`, so only the text before its first wildcard keeps it apart.
     let fixed_part = |stream: &str| match stream.split_once(['*', '?']) {
