@@ -13,11 +13,11 @@ use rsc_store::GroupStore;
 use tokio::sync::{Notify, mpsc, oneshot};
 
 use crate::admin::task::AdminTasks;
+use crate::data::DataOperations;
 use crate::data::headroom::Headroom;
 use crate::data::retention_holders::HeldRetention;
 use crate::data::trim_pass::TrimProgress;
 use crate::data::worker::RetentionWorker;
-use crate::data::{BacklogTurns, DataOperations};
 use crate::groups::GroupAdmin;
 use crate::health::Health;
 use crate::lag::filling::MemoryReporting;
@@ -113,7 +113,6 @@ impl Coordinator {
         });
         let sampler = Arc::new(Sampler::new(Arc::clone(catalog)));
         let data = Arc::new(DataOperations {
-            backlog_turns: BacklogTurns::default(),
             storage: Arc::clone(storage),
             catalog: Arc::clone(catalog),
             actors: actors.clone(),

@@ -17,7 +17,6 @@ use rsc_protocol::pending::{SkipLimit, SkipRequest, SkipResponse};
 use rsc_protocol::search::MessageRef;
 use rsc_protocol::selection::Selection;
 use rsc_store::ShardView;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
 use super::requests::{MAX_REQUESTER_CHARS, MAX_WAIT, POLL_INTERVAL, for_each_shard, list_full};
@@ -27,18 +26,6 @@ use super::{DataOperations, selection};
 use crate::admin::validate::require_reason;
 use crate::query::key_status::{self, KeyViews};
 use crate::stream::groups::load_group;
-
-/// The number of requests that may search a group's shards for their keys at a time.
-const MAX_CONCURRENT_SEARCHES: usize = 8;
-
-/// Lets requests take turns. Applications send hundreds at once, which would otherwise delay heartbeats.
-pub(crate) struct BacklogTurns(Arc<Semaphore>);
-
-impl Default for BacklogTurns {
-    fn default() -> Self {
-        BacklogTurns(Arc::new(Semaphore::new(MAX_CONCURRENT_SEARCHES)))
-    }
-}
 
 /// One request to skip a key's backlog.
 struct BacklogSkip {
@@ -86,9 +73,7 @@ impl DataOperations {
         let disposal = if discard { Disposal::Discard } else { Disposal::DeadLetter { requester } };
         let skip =
             BacklogSkip { data: Arc::clone(self), group: group.clone(), key, disposal, cancels_call: cancel };
-        let turn = Arc::clone(&self.backlog_turns.0).acquire_owned().await;
-        let turn = turn.map_err(|_closed| CoordinatorError::internal())?;
-        let operation = async move { skip.run(turn, last_ids.as_ref(), dry_run).await };
+        let operation = async move { skip.run(last_ids.as_ref(), dry_run).await };
         self.run_request("skip", dry_run, operation).await
     }
 
@@ -107,12 +92,7 @@ impl DataOperations {
 }
 
 impl BacklogSkip {
-    async fn run(
-        &self,
-        turn: OwnedSemaphorePermit,
-        limit: Option<&BTreeSet<MessageRef>>,
-        dry_run: bool,
-    ) -> Result<SkipResponse> {
+    async fn run(&self, limit: Option<&BTreeSet<MessageRef>>, dry_run: bool) -> Result<SkipResponse> {
         let storage = &self.data.storage;
         let group = load_group(&self.data.catalog, &self.group).await?;
         let views = self.data.read_key_views(&group, &self.key).await?;
@@ -125,8 +105,6 @@ impl BacklogSkip {
             None => views.shards_of_key(&group, &self.key),
         };
         let last_ids = self.last_ids(&shards, limit).await?;
-        // The next steps can wait for an owner, which must not delay the requests of other groups.
-        drop(turn);
         let group = self.data.load_group_for_requests(&self.group, &shards).await?;
         let dead_letter_key = dead_letter_key(&self.group);
         if self.disposal != Disposal::Discard {

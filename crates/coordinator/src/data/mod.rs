@@ -41,7 +41,6 @@ use rsc_actors::storage::Storage;
 use rsc_actors::storage::catalog::Catalog;
 use tokio::sync::Notify;
 
-pub(crate) use self::backlog::BacklogTurns;
 pub use self::dead_letter_list::DeadLetterQuery;
 use self::headroom::Headroom;
 use self::retention_holders::HeldRetention;
@@ -67,5 +66,4 @@ pub struct DataOperations {
     pub(crate) held: HeldRetention,
     pub(crate) trim_progress: TrimProgress,
     pub(crate) headroom: Headroom,
-    pub(crate) backlog_turns: BacklogTurns,
 }
