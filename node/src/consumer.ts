@@ -199,10 +199,11 @@ export class Consumer<T = unknown> implements AsyncDisposable {
       } catch (error) {
         const outcome = outcomeOf(error);
         if ("declined" in outcome) return outcome;
-        span.fail(error);
+        const { signal } = messages[0]!;
+        if (!isCancelledOnRequest(signal)) span.fail(error);
         const text = "failed" in outcome ? outcome.failed : outcome.permanent;
         // The outcome of an aborted call does not count, so no line will be about it.
-        if (!messages[0]!.signal.aborted) log.rememberFailure(messages, text, error);
+        if (!signal.aborted) log.rememberFailure(messages, text, error);
         return outcome;
       } finally {
         span.end();
@@ -217,6 +218,10 @@ export class Consumer<T = unknown> implements AsyncDisposable {
     const isOrderedByShard = this.#options.order === "shard" || !hasKey;
     return { stream: this.stream, group: this.group, shard, key: isOrderedByShard ? null : key };
   }
+}
+
+function isCancelledOnRequest({ reason }: AbortSignal): boolean {
+  return reason instanceof DOMException && reason.name === "AbortError";
 }
 
 function outcomeOf(error: unknown): Exclude<Outcome, "done"> {

@@ -45,13 +45,13 @@ export interface Retried {
 }
 
 export interface SkipOptions {
-  /** Skips all of the key's unfinished messages that were published before the call. */
+  /** Skips all of the key's unfinished messages, but none that is published after `skip` has returned. */
   backlog?: boolean;
   /** Keeps no dead letters, so the messages are lost. It requires `backlog` and a `reason`. */
   discard?: boolean;
   /**
    * Aborts the `signal` of the key's running handler, whose messages are then skipped whatever it returns. It
-   * requires `backlog`. The call returns once the request is stored, and the signal follows about a second later.
+   * requires `backlog`. `skip` returns once the request is stored, and the signal follows about a second later.
    *
    * A batch that also has other keys, a request of the HTTP sidecar and a pulled message are not cancelled.
    */

@@ -42,14 +42,26 @@ class _Worker:
     batch: _native.Batch | None = None
     # The batch of a handler that was cancelled, which it may ignore.
     cancelled_batch: _native.Batch | None = None
+    # Whether a request was the only reason for that.
+    is_cancelled_on_request: bool = False
     has_stopped: bool = False
 
     def cancel(self) -> bool:
         if self.batch:
             self.batch.confirm_cancellation()
+            self.is_cancelled_on_request = self.batch.is_only_cancelled_on_request()
         self.cancelled_batch = self.batch
         self.batch = None
         return self.task is not None and self.task.cancel()
+
+    def cancel_again_if_overdue(self) -> None:
+        """Applies the timeout and the lease to a handler that goes on after a request."""
+        if not (self.is_cancelled_on_request and self.cancelled_batch and self.task):
+            return
+        if not self.cancelled_batch.is_only_cancelled_on_request():
+            self.is_cancelled_on_request = False
+            if not self.cancelled_batch.is_settled():
+                self.task.cancel()
 
     def was_cancelled(self) -> bool:
         """Whether the consumer or the loop's shutdown cancelled the handler.
@@ -210,6 +222,7 @@ class AsyncConsumer(BaseConsumer[Result]):
 
         def supervise() -> None:
             for index, worker in enumerate(workers):
+                worker.cancel_again_if_overdue()
                 if worker.cancelled_batch and worker.cancelled_batch.is_replaced():
                     self._note_replaced(worker.cancelled_batch)
                     workers[index] = _Worker(runner)

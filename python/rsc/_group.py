@@ -179,11 +179,12 @@ class Group(BaseGroup):
         Without `cancel`, a handler that is running finishes first.
 
         Args:
-            backlog: Skips all of the key's unfinished messages that were published before the call.
+            backlog: Skips all of the key's unfinished messages, but none that is published after
+                `skip` has returned.
             discard: Keeps no dead letters, so the messages are lost. It requires `backlog` and a
                 `reason`.
             cancel: Cancels the key's running handler as a timeout does, but counts no failure. Its
-                messages are then skipped whatever it returns. It requires `backlog`. The call
+                messages are then skipped whatever it returns. It requires `backlog`. `skip`
                 returns once the request is stored, and the signal follows about a second later.
                 A batch that also has other keys, a request of the HTTP sidecar and a pulled
                 message are not cancelled.

@@ -87,6 +87,9 @@ class Batch:
         If its call is not cancelled yet, this takes effect when it is.
         """
 
+    def is_only_cancelled_on_request(self) -> bool:
+        """Whether a request has cancelled the call, and neither its timeout nor its lease has."""
+
     def is_replaced(self) -> bool:
         """Returns whether a new worker must take the handler's place. It is final once settled."""
 

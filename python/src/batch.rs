@@ -222,7 +222,7 @@ impl Batch {
             let is_raised = |error: &BoxError| !error.is::<Declined>() && !error.is::<Interrupted>();
             match result {
                 // The application has asked for this, and its handler may end in any way.
-                _ if matches!(interrupted, Interrupted::Requested) => {}
+                _ if matches!(interrupted, Interrupted::CancelledOnRequest) => {}
                 Ok(()) => tracing::warn!(
                     stream = self.name.stream, group = self.name.group, shard = first.stream_key(),
                     key = first.printable_key(), id = first.id(),
@@ -263,6 +263,11 @@ impl Batch {
         self.unsettled.process.check()?;
         self.validity.confirm_cancellation();
         Ok(())
+    }
+
+    /// Turns false again at the call's timeout, or when its lease ends.
+    fn is_only_cancelled_on_request(&self) -> bool {
+        matches!(self.validity.cancellation(), Some(Interrupted::CancelledOnRequest))
     }
 
     fn is_replaced(&self) -> bool {

@@ -1,6 +1,7 @@
 """The bindings of `Group`. The Rust tests cover its requests."""
 
 import asyncio
+import contextlib
 import time
 from datetime import UTC, datetime, timedelta
 
@@ -68,14 +69,18 @@ def test_cancel_stops_the_handler_without_a_warning(
 ) -> None:
     stream = deployment.create_stream(f"cancel-{is_async}")
     started: list[str] = []
+    returned: list[str] = []
 
     def handle(message: rsc.Message) -> None:
         started.append(message.data)
         wait_until(lambda: message.data == "next" or not message.is_current)
+        returned.append(message.data)
 
     async def handle_async(message: rsc.Message) -> None:
         started.append(message.data)
-        await asyncio.sleep(0 if message.data == "next" else 300)
+        with contextlib.suppress(asyncio.CancelledError):
+            await asyncio.sleep(0 if message.data == "next" else 300)
+        returned.append(message.data)
 
     consumer = stream.async_consumer() if is_async else stream.consumer()
     with stream.group_client() as group, running(consumer, handle_async if is_async else handle):
@@ -85,9 +90,25 @@ def test_cancel_stops_the_handler_without_a_warning(
         stream.publish("chat", "next")
         stream.wait_until_consumed(45)
         assert [letter.data for letter in group.dead_letters("chat")] == ["stopped"]
-    assert started == ["stopped", "next"]
+    assert started == returned == ["stopped", "next"]
     warnings = [record.getMessage() for record in caplog.records if record.levelname == "WARNING"]
     assert not [warning for warning in warnings if "chat" in warning]
+
+
+def test_timeout_still_cancels_a_handler_that_hangs_after_a_cancel(deployment: Deployment) -> None:
+    stream = deployment.create_stream("cancel-and-hang")
+
+    async def handle(message: rsc.Message) -> None:
+        try:
+            group.skip("chat", backlog=True, cancel=True)
+            await asyncio.sleep(300)
+        finally:
+            await asyncio.sleep(300)
+
+    consumer = stream.async_consumer(handler_timeout=6)
+    with stream.group_client() as group, running(consumer, handle):
+        stream.publish("chat", "stopped")
+        stream.wait_until_consumed(45)
 
 
 def test_group_errors_name_their_cause(stream: Stream) -> None:

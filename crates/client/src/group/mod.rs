@@ -61,12 +61,12 @@ pub struct Group {
 /// The options of [`Group::skip`]. By default, it dead-letters the one message that blocks the key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SkipOptions {
-    /// Skips all of the key's unfinished messages that were published before the call.
+    /// Skips all of the key's unfinished messages, but none that is published after `skip` has returned.
     pub backlog: bool,
     /// Keeps no dead letters, so the messages are lost. It requires `backlog` and a `reason`.
     pub discard: bool,
     /// Cancels the key's running handler, whose messages are then skipped whatever it returns. It requires
-    /// `backlog`. The call returns once the request is stored, and the handler is cancelled about a second later.
+    /// `backlog`. `skip` returns once the request is stored, and the handler is cancelled about a second later.
     ///
     /// A batch that also has other keys, a request of the HTTP sidecar and a pulled message are not cancelled.
     pub cancel: bool,

@@ -261,7 +261,8 @@ impl Skipper {
         };
         let Some(last) = entries.last() else { return };
         let progress = self.progress.entry(request.key.clone()).or_default();
-        if !request.cancels_call && !std::mem::replace(&mut progress.has_plain_skip, true) {
+        if !request.cancels_call && !progress.has_plain_skip {
+            progress.has_plain_skip = true;
             context.report(Notice::SkippingBacklog(Arc::clone(&entries[0])));
         }
         progress.last_id = last.position;

@@ -74,8 +74,17 @@ fn pulled_message_and_call_with_other_keys_are_not_cancelled() {
     for (keys, kind) in [("a", CallKind::Pull), ("ab", CallKind::Handler)] {
         let mut world = World::default();
         let consumer = world.start(keys);
-        assert_eq!(world.start_batch(consumer, kind).len(), keys.len());
+        let tickets: Vec<Ticket> =
+            world.start_batch(consumer, kind).iter().map(|message| message.ticket).collect();
+        assert_eq!(tickets.len(), keys.len());
         assert_eq!(world.count_cancelled(consumer, &[discard(1, true)]), 0);
+
+        // Without the request, only the call's success can acknowledge the messages.
+        world.consumers.get_mut(&consumer).unwrap().requests.clear();
+        world.wait(consumer, SECOND);
+        world.handle(consumer, Event::CallEnded { messages: &tickets, outcome: &Outcome::Handled });
+        world.wait(consumer, SECOND);
+        assert_eq!(world.consumers[&consumer].acknowledged.len(), keys.len());
     }
 }
 

@@ -134,7 +134,9 @@ impl BacklogSkip {
                 .collect(),
         };
         let mut warnings = Vec::new();
-        if backlog.is_lower_bound {
+        // Applications cancel routinely, and mostly before an owner has listed the key.
+        let is_routine = self.cancels_call && !dry_run;
+        if backlog.is_lower_bound && !is_routine {
             warnings.push(
                 "the number of the key's messages is unknown and can be large, because the request also covers \
                  unread ones; the consumers log how many they skip"

@@ -75,7 +75,7 @@ impl Parent {
     pub(super) fn abort(&self, call: &Call, reason: &Interrupted) {
         let cause = match reason {
             Interrupted::TimedOut(_) => "timeout",
-            Interrupted::Requested => "request",
+            Interrupted::CancelledOnRequest => "request",
             _ => "lease",
         };
         self.send(&Event::Abort { call: call.id, cause, reason: reason.to_string() });

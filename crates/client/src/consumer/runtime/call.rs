@@ -112,7 +112,7 @@ impl CallControl {
 
     /// Waits until the call is cancelled because of its timeout or its lease, and not only on request.
     pub async fn overdue(&self) {
-        let is_overdue = |reason: &Interrupted| !matches!(reason, Interrupted::Requested);
+        let is_overdue = |reason: &Interrupted| !matches!(reason, Interrupted::CancelledOnRequest);
         self.wait_for(|control| control.cancellation().filter(is_overdue)).await;
     }
 

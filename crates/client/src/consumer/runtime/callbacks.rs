@@ -40,9 +40,9 @@ pub enum Interrupted {
     /// It was cancelled. The delivery is counted, but is not a failure.
     #[error("{}", Cancellation::LeaseEnded)]
     Cancelled,
-    /// A [skip](crate::group::SkipOptions::cancel) has cancelled it. The delivery is not counted.
+    /// A [skip](crate::group::SkipOptions::cancel) has cancelled it, so its result does not count.
     #[error("{}", Cancellation::Requested)]
-    Requested,
+    CancelledOnRequest,
     /// The process that ran it has died with this error. Other messages may be to blame, so the message
     /// is dead-lettered only after at least five crashes in a row.
     #[error("crashed: {0}")]
@@ -54,7 +54,7 @@ impl From<Cancellation> for Interrupted {
         match cancellation {
             Cancellation::TimedOut(timeout) => Interrupted::TimedOut(timeout),
             Cancellation::LeaseEnded => Interrupted::Cancelled,
-            Cancellation::Requested => Interrupted::Requested,
+            Cancellation::Requested => Interrupted::CancelledOnRequest,
         }
     }
 }

@@ -101,8 +101,10 @@ pub(super) fn outcome_of(result: Result<(), BoxError>) -> Outcome {
     }
     let text = error_chain(&error).into();
     let kind = match error.downcast_ref::<Interrupted>() {
-        Some(Interrupted::Cancelled | Interrupted::Detached) => return Outcome::Interrupted(text),
-        Some(Interrupted::Requested) => return Outcome::CancelledOnRequest,
+        // The core ignores the outcome of a call that a request has really cancelled.
+        Some(Interrupted::Cancelled | Interrupted::CancelledOnRequest | Interrupted::Detached) => {
+            return Outcome::Interrupted(text);
+        }
         Some(Interrupted::Crashed(_)) => return Outcome::Crashed(text),
         Some(Interrupted::Panicked(_)) => FailureKind::Panic,
         Some(Interrupted::TimedOut(_)) => FailureKind::Timeout,
