@@ -94,13 +94,15 @@ pub(super) struct KeyQueue {
     /// `None` for most keys, which neither fail nor have a backlog.
     history: Option<Box<KeyHistory>>,
     pub(super) slots: VecDeque<Slot>,
+    /// The size of the `slots` that are not handed out.
+    pub(super) waiting_bytes: usize,
     /// The later messages, in ID order.
     pub(super) parked: VecDeque<Parked>,
     /// One element for each message handed out from the front of `slots`; `None` until settled.
     taken: VecDeque<Option<Disposition>>,
     /// How many messages the key may have in memory unless it is fresh. It restarts when the key has to
     /// wait and grows with each finished message, so that a key that soon waits again wastes few fetches.
-    /// It does not apply to batches per key.
+    /// With batches per key, it applies only to retries.
     window: usize,
     /// False for the messages that run in shard order. Parking those would let the reader find no others.
     has_key: bool,
@@ -125,6 +127,7 @@ impl KeyQueue {
             last_message_time: Duration::ZERO,
             history: None,
             slots: VecDeque::new(),
+            waiting_bytes: 0,
             parked: VecDeque::new(),
             taken: VecDeque::new(),
             window: usize::MAX,
@@ -204,6 +207,7 @@ impl KeyQueue {
             self.has_room_for(slot.entry.size, ledger) && ledger.try_move_to(self.pool(), &mut slot)
         };
         if stays_in_memory {
+            self.waiting_bytes += slot.entry.size;
             self.slots.push_back(slot);
         } else {
             self.insert_parked(ledger.park(&slot));
@@ -276,6 +280,7 @@ impl KeyQueue {
         while self.slots.len() > kept
             && let Some(slot) = self.slots.pop_back()
         {
+            self.waiting_bytes -= slot.entry.size;
             self.insert_parked(ledger.park(&slot));
         }
         self.slots.shrink_to_fit();
@@ -293,19 +298,20 @@ impl KeyQueue {
             Some(slot) => slot.batch_limit(),
             None => self.parked.front().and_then(Parked::batch_limit),
         };
-        room.messages = room.messages.min(own_limit.unwrap_or(usize::MAX));
+        if let Some(own_limit) = own_limit {
+            // Batches of retries grow beyond their own limits while they are handled, and so does the window.
+            room.messages = room.messages.min(own_limit.max(self.window));
+        }
         Some(room)
     }
 
     /// Like [`Self::whole_batch`], without the room of the messages that are in memory.
     fn rest_of_batch(&self, ledger: &Ledger) -> Option<Room> {
-        let mut room = self.whole_batch(ledger)?;
-        let is_behind_long_call = self.is_handed_out(0) && self.is_in_long_call_pool();
-        let mut loaded = self.slots.iter().skip(self.taken.len());
-        let is_open = !is_behind_long_call
-            && loaded.len() < room.messages
-            && loaded.all(|slot| room.take(slot.entry.size));
-        Some(if is_open { room } else { Room::for_messages(0) })
+        let room = self.whole_batch(ledger)?;
+        if self.is_handed_out(0) && self.is_in_long_call_pool() {
+            return Some(Room::for_messages(0));
+        }
+        Some(room.without(self.slots.len() - self.taken.len(), self.waiting_bytes))
     }
 
     /// Returns whether the key's window has room for another message of `size` bytes.
@@ -409,6 +415,7 @@ impl KeyQueue {
     /// Ends the wait for the rest of a batch, because there is no memory for it.
     pub(super) fn accept_partial_batch(&mut self) {
         if self.state.awaits_rest_of_batch() && !mutant!(AwaitBatchWithoutMemory) {
+            // The key now has all that it waits for, so `schedule` lets it join its lane.
             self.wait_for(Wait::Batch(self.slots.len()));
         }
     }
@@ -522,6 +529,7 @@ impl KeyQueue {
                 break;
             }
             hand_out(slot.clone());
+            self.waiting_bytes -= slot.entry.size;
             self.taken.push_back(None);
         }
         if self.taken.is_empty() {
@@ -573,6 +581,8 @@ impl KeyQueue {
         if self.taken.contains(&None) {
             return;
         }
+        let returned = self.slots.iter().take(self.taken.len());
+        self.waiting_bytes += returned.map(|slot| slot.entry.size).sum::<usize>();
         let first_result = self.taken.drain(..).next().flatten();
         if first_result.is_some() && self.slots.front().is_some_and(Slot::is_repeated) {
             self.history.get_or_insert_default().add_setback(now);
@@ -647,7 +657,7 @@ impl KeyQueue {
         &'a self,
         gate: &'a Gate,
         ledger: &Ledger,
-    ) -> impl Iterator<Item = &'a Parked> + use<'a> {
+    ) -> impl Iterator<Item = &'a Parked> + Clone + use<'a> {
         let room = match self.rest_of_batch(ledger) {
             Some(room) if self.state.is_due() => room,
             // A batch that was fetched during a call would be parked again if that call is long.
@@ -672,7 +682,7 @@ impl KeyQueue {
         &'a self,
         mut room: Room,
         gate: &'a Gate,
-    ) -> impl Iterator<Item = &'a Parked> + use<'a> {
+    ) -> impl Iterator<Item = &'a Parked> + Clone + use<'a> {
         self.parked
             .iter()
             .take_while(move |parked| room.take(parked.size()) && parked.admission(gate) == Admission::Start)
@@ -685,6 +695,7 @@ impl KeyQueue {
             self.rest_of_batch(ledger).map_or(self.slots.len() < self.window, |room| room.messages > 0);
         let is_wanted = is_next && pool == self.pool() && has_room && !self.state.is_blocked();
         if is_wanted && let Some(parked) = self.parked.pop_front() {
+            self.waiting_bytes += slot.entry.size;
             self.slots.push_back(ledger.unpark(parked, slot, pool));
             if self.parked.is_empty() {
                 self.parked.shrink_to_fit();
@@ -720,6 +731,7 @@ impl KeyQueue {
     /// Removes the message at `position`, which must not be handed out.
     pub(super) fn remove(&mut self, position: usize, ledger: &mut Ledger) {
         if let Some(slot) = self.slots.remove(position) {
+            self.waiting_bytes -= slot.entry.size;
             ledger.remove(&slot);
         } else if self.parked.remove(position - self.slots.len()).is_some() {
             ledger.parked -= 1;

@@ -22,7 +22,7 @@ pub(super) struct Usage {
 }
 
 /// The further messages that a key's window may take.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Room {
     pub(super) messages: usize,
     bytes: usize,
@@ -40,12 +40,21 @@ impl Room {
         Some(Room { bytes: settings.max_batch_bytes(), ..Room::for_messages(settings.key_batch_size?) })
     }
 
-    /// Uses up the room for a message of `size` bytes, and returns whether there was enough.
+    /// Returns the room that is left beside this many messages, which have `bytes` in all.
+    pub(super) fn without(self, messages: usize, bytes: usize) -> Self {
+        Room {
+            messages: self.messages.saturating_sub(messages),
+            bytes: self.bytes.saturating_sub(bytes),
+            is_unused: self.is_unused && messages == 0,
+        }
+    }
+
+    /// Takes the room for a message of `size` bytes if there is enough, and returns whether it did.
     pub(super) fn take(&mut self, size: usize) -> bool {
         let fits = self.messages > 0 && (self.is_unused || size <= self.bytes);
-        self.messages = self.messages.saturating_sub(1);
-        self.bytes = self.bytes.saturating_sub(size);
-        self.is_unused = false;
+        if fits {
+            *self = self.without(1, size);
+        }
         fits
     }
 }

@@ -132,8 +132,9 @@ impl Scheduler {
     /// Adopts settings that differ only in `concurrency` and `key_batch_size`.
     pub(crate) fn set_handlers(&mut self, settings: Arc<Settings>) {
         self.calls.set_concurrency(settings.concurrency as usize);
-        for entry in &mut self.shards {
-            entry.shard.buffer.ledger.key_batch = Room::for_key_batch(&settings);
+        let key_batch = Room::for_key_batch(&settings);
+        for position in 0..self.shards.len() {
+            self.update(ShardId(position), |shard| shard.buffer.set_key_batch(key_batch));
         }
         self.settings = settings;
     }

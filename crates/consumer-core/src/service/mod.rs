@@ -134,6 +134,7 @@ struct Consumer {
 pub struct Service {
     pub options: Options,
     pub now: Duration,
+    pub(crate) round_trip: Duration,
     /// In order of publication. The position of a message here is its number.
     pub messages: Vec<Message>,
     /// The starts of each message's calls.
@@ -163,6 +164,7 @@ impl Service {
         let mut service = Service {
             options,
             now: Duration::ZERO,
+            round_trip: ROUND_TRIP,
             starts: vec![Vec::new(); messages.len()],
             messages,
             shards,
@@ -278,7 +280,7 @@ impl Service {
         }
     }
 
-    fn ask(&mut self, stream: usize, has_waited: bool) {
+    pub(crate) fn ask(&mut self, stream: usize, has_waited: bool) {
         let Options { limits, kind, .. } = self.options;
         self.consumers[stream].waiting_handlers -= usize::from(has_waited);
         if !self.handle(stream, Event::HandlerFree { limits, kind, has_waited }) {
@@ -301,7 +303,7 @@ impl Service {
     }
 
     /// Passes an event, executes its actions, and returns whether they have given a handler work.
-    fn handle(&mut self, stream: usize, event: Event<'_>) -> bool {
+    pub(crate) fn handle(&mut self, stream: usize, event: Event<'_>) -> bool {
         let mut actions = Vec::new();
         self.consumers[stream].core.handle(self.now, event, &mut self.process, &mut actions);
         let is_reserved = actions.iter().any(|action| matches!(action, Action::Reserve(_)));
@@ -356,7 +358,7 @@ impl Service {
             Action::Send(id, request) => {
                 let shard = &mut self.shards[consumer.sessions[&id.session]];
                 let Some((delay, reply)) = shard.answer(&request, &consumer.name, self.now) else { return };
-                (delay + ROUND_TRIP, Step::Tell(Event::Answered(id, Ok(reply))))
+                (delay + self.round_trip, Step::Tell(Event::Answered(id, Ok(reply))))
             }
             Action::Prepared(call) => (Duration::ZERO, Step::Prepared(call)),
             Action::WakeHandler => (Duration::ZERO, Step::WakeHandler),

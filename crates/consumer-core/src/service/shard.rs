@@ -21,6 +21,12 @@ pub struct Shard {
     pub last_delivered: EntryId,
     pub pending: BTreeMap<EntryId, Pending>,
     owner: String,
+    /// The epoch of all messages.
+    pub(crate) epoch: Option<u64>,
+    /// The field that has the messages' keys, if it is not that of the envelope.
+    pub(crate) key_field: Option<&'static str>,
+    /// The keys that a former owner has retained.
+    pub(crate) records: RetainedKeys,
     /// The JSON of the last report.
     pub report: String,
     pub key_list: KeyPages,
@@ -130,7 +136,7 @@ impl Shard {
 
     fn take_owner_step(&mut self, step: &OwnerStep) -> Reply {
         match step {
-            OwnerStep::TakeOver => return Reply::Records(RetainedKeys::default()),
+            OwnerStep::TakeOver | OwnerStep::PollRecords(_) => return Reply::Records(self.records.clone()),
             OwnerStep::Acknowledge(ids) => {
                 for id in ids {
                     self.pending.remove(id);
@@ -143,7 +149,7 @@ impl Shard {
                     .extend(pages.iter().map(|(number, json)| (*number, KeyPage::decode(json.as_bytes()))));
                 self.key_list.retain(|_, page| !page.keys.is_empty());
             }
-            _ => panic!("retained keys are not modelled"),
+            _ => panic!("retaining keys is not modelled"),
         }
         Reply::Done
     }
@@ -191,6 +197,8 @@ impl Shard {
     }
 
     fn entry(&self, id: EntryId) -> Entry {
-        Entry::new(String::new(), id, vec![(envelope::KEY.into(), self.key(id))])
+        let mut fields = vec![(self.key_field.unwrap_or(envelope::KEY).into(), self.key(id))];
+        fields.extend(self.epoch.map(|epoch| (envelope::EPOCH.into(), epoch.to_string().into_bytes())));
+        Entry::new(String::new(), id, fields)
     }
 }

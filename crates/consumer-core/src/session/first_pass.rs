@@ -14,25 +14,31 @@ const MAX_WAIT: Duration = Duration::from_secs(1);
 /// The reader's way from the oldest pending message to the end of the shard.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum FirstPass {
+    /// The pass begins once batches are per key, and again after the whole shard has waited in a resize.
     NotBegun,
-    Running { until: Duration },
+    Running {
+        until: Duration,
+    },
     Ended,
 }
 
 impl FirstPass {
     /// Follows the reader, and pauses or resumes the handing out of the shard's messages.
-    pub(super) fn advance(&mut self, context: &mut Context<'_>) {
-        let has_unread = context.shard().buffer.has_unread();
-        if matches!(self, FirstPass::NotBegun) && has_unread {
+    pub(super) fn advance(&mut self, context: &mut Context<'_>, is_reader_at_end: bool, is_fetching: bool) {
+        let is_per_key = context.settings().key_batch_size.is_some();
+        if context.shard().buffer.awaited().is_some() {
+            *self = FirstPass::NotBegun;
+        } else if is_per_key && matches!(self, FirstPass::NotBegun) {
             *self = FirstPass::Running { until: context.now + MAX_WAIT };
         }
-        if let FirstPass::Running { until } = *self
-            && (!has_unread || !may_read_on(context) || context.has_reached(until))
-        {
-            *self = FirstPass::Ended;
+        if let FirstPass::Running { until } = *self {
+            // The reader stops for the parked messages of fresh keys, and goes on once they are fetched.
+            let is_stuck = !is_fetching && !may_read_on(context);
+            if is_reader_at_end || is_stuck || context.has_reached(until) {
+                *self = FirstPass::Ended;
+            }
         }
-        let must_wait =
-            matches!(self, FirstPass::Running { .. }) && context.settings().key_batch_size.is_some();
+        let must_wait = is_per_key && matches!(self, FirstPass::Running { .. });
         if context.lease().phase == Phase::Reading && context.shard().buffer.is_paused() != must_wait {
             context.update_shard(|shard| shard.buffer.set_paused(must_wait));
         }

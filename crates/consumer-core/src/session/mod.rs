@@ -385,9 +385,9 @@ impl Tasks {
         if let Some(next_retry) = context.shard().buffer.next_retry() {
             context.wake_at(next_retry);
         }
-        self.reader.first_pass.advance(context);
         self.skipper.advance(context);
         self.fetcher.advance(context);
+        self.reader.advance_first_pass(context, !self.fetcher.is_idle());
         if !self.skipper.excludes_reader() {
             self.reader.advance(context);
         }

@@ -51,7 +51,7 @@ pub(super) struct Reader {
     miscounted: Vec<(EntryId, Attempts)>,
     /// A scan of all pending messages. It must complete before new ones are read, to keep their order.
     scan: Option<PendingScan>,
-    pub(super) first_pass: FirstPass,
+    first_pass: FirstPass,
     sweep: Sweep,
     /// Whether the last page was one of the sweep. A read goes next, so that neither starves.
     has_just_swept: bool,
@@ -209,6 +209,14 @@ impl Reader {
     pub(super) fn has_read_up_to(&self, id: EntryId) -> bool {
         let last_seen = self.known_up_to.max(self.cursor.unwrap_or(EntryId::MIN));
         self.has_taken_over && self.scan.is_none() && id <= last_seen
+    }
+
+    /// See [`FirstPass::advance`].
+    pub(super) fn advance_first_pass(&mut self, context: &mut Context<'_>, is_fetching: bool) {
+        if self.has_taken_over {
+            let is_at_end = matches!(self.state, State::ReadingCursor | State::AwaitingMessage { .. });
+            self.first_pass.advance(context, is_at_end, is_fetching);
+        }
     }
 
     /// Starts the next work, if the reader is free and has any.
@@ -587,6 +595,8 @@ impl Reader {
         for slot in &mut slots {
             if slot.attempts.crashes > 0 {
                 context.process.evidence.add_crash(context.process_message(slot.entry.position));
+                // A pause would use up the time in which the suspects take turns.
+                self.first_pass = FirstPass::Ended;
             }
             if slot.attempts.is_prime_suspect() {
                 context.note_failure(&slot.entry, true);

@@ -125,6 +125,9 @@ fn check_queue(buffer: &Buffer, queue: &KeyQueue) {
         None => queue.is_handed_out(0),
     };
     assert!(is_consistent, "state: {queue:?}");
+    let waiting = queue.slots.iter().enumerate().filter(|(position, _)| !queue.is_handed_out(*position));
+    let waiting_bytes: usize = waiting.map(|(_, slot)| slot.entry.size).sum();
+    assert_eq!(queue.waiting_bytes, waiting_bytes, "counter: waiting_bytes");
     assert!(queue.parked.iter().map(|parked| parked.id).is_sorted(), "list: parked");
 }
 

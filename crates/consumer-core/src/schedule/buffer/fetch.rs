@@ -123,18 +123,20 @@ impl Buffer {
                     && queue.slots.is_empty()
                     && plan.messages.is_empty()
                     && self.may_exceed_share(queue, pool);
-                let lacks_memory = self
-                    .bytes_to_start(queue)
-                    .is_some_and(|bytes| !self.fits_fetched(queue, pool, plan.bytes + bytes));
+                let wanted = queue.next_to_fetch(&self.gate, &self.ledger);
+                let needed = self.messages_to_start(queue);
+                let needed_bytes =
+                    wanted.clone().take(needed).map(Parked::size).reduce(usize::saturating_add);
+                let lacks_memory =
+                    needed_bytes.is_some_and(|bytes| !self.fits_fetched(queue, pool, plan.bytes + bytes));
                 if lacks_memory && !goes_alone {
                     // The queue keeps its place, so that smaller messages cannot starve it.
                     plan.lacks_memory = true;
                     return plan;
                 }
-                let wanted = queue.next_to_fetch(&self.gate, &self.ledger).take(max - plan.messages.len());
-                for (index, parked) in wanted.enumerate() {
+                for (index, parked) in wanted.take(max - plan.messages.len()).enumerate() {
                     let fits = self.fits_fetched(queue, pool, plan.bytes + parked.size());
-                    let may_fetch = fits || (goes_alone && index == 0);
+                    let may_fetch = fits || (goes_alone && index < needed);
                     if !may_fetch {
                         plan.cut_short.push(queue_id);
                         break;
@@ -148,14 +150,13 @@ impl Buffer {
         plan
     }
 
-    /// Returns the memory for which a queue without loaded messages waits: that of its first message, or of its
-    /// whole batch if batches are per key.
-    fn bytes_to_start(&self, queue: &KeyQueue) -> Option<usize> {
+    /// Returns for how many of its next messages a queue needs memory at once. A queue without loaded messages
+    /// needs its first one, or its whole batch if batches are per key.
+    fn messages_to_start(&self, queue: &KeyQueue) -> usize {
         if !queue.slots.is_empty() {
-            return None;
+            return 0;
         }
-        let mut sizes = queue.next_to_fetch(&self.gate, &self.ledger).map(Parked::size);
-        if self.ledger.key_batch.is_some() { sizes.reduce(usize::saturating_add) } else { sizes.next() }
+        self.ledger.key_batch.map_or(1, |room| room.messages)
     }
 
     /// Returns whether `bytes` more may be fetched for `queue`.
@@ -166,7 +167,7 @@ impl Buffer {
         ledger.charged_bytes() + bytes <= ledger.share && (fits_pool || may_use_read_ahead)
     }
 
-    /// Returns whether to fetch one message for `queue` although it does not fit.
+    /// Returns whether to fetch what `queue` needs to start, although it does not fit.
     fn may_exceed_share(&self, queue: &KeyQueue, pool: Pool) -> bool {
         let pools = &self.ledger.pools;
         // A retry does not wait for the read-ahead of other keys, which may take long to finish.

@@ -45,7 +45,7 @@ use super::gate::{Gate, OverdueKeys, RetainedMessages};
 use super::key_queue::{BUSY_AFTER, KeyQueue, NextStep, Settlement};
 use super::key_state::{HeldBy, KeyState, Wait};
 use super::lane::Lane;
-use super::ledger::Ledger;
+use super::ledger::{Ledger, Room};
 use super::retained_call::RetainedCall;
 use super::slot::{Failure, Parked, Pool, Slot};
 use super::tenant_lane::Place;
@@ -471,6 +471,17 @@ impl Buffer {
     /// Stops or resumes handing out messages.
     pub(crate) fn set_paused(&mut self, is_paused: bool) {
         self.is_paused = is_paused;
+        self.reschedule_ready();
+    }
+
+    /// Sets the room for a batch per key. It also applies to the keys that are ready already.
+    pub(super) fn set_key_batch(&mut self, key_batch: Option<Room>) {
+        if std::mem::replace(&mut self.ledger.key_batch, key_batch) != key_batch {
+            self.reschedule_ready();
+        }
+    }
+
+    fn reschedule_ready(&mut self) {
         for queue_id in self.select(|queue| queue.state().lane().is_some()) {
             self.withdraw(queue_id);
             self.reschedule(queue_id);
@@ -584,7 +595,8 @@ impl Buffer {
             self.fresh.remove(&(first_id, queue_id));
         }
         if !queue.parked.is_empty() || queue.tenant.is_some() {
-            // The key's next batch, or its tenant's next key, is fetched while this one runs.
+            // The tenant's next key is fetched during this call. So is the key's next batch, unless batches
+            // are per key.
             self.reschedule(queue_id);
         }
         true

@@ -6,6 +6,7 @@ use std::time::Duration;
 use super::measure::{light_traffic, world};
 use super::workload::{Key, Message, Setup, millis, seconds};
 use super::world::World;
+use crate::model::retry::Attempts;
 use crate::model::settings::BatchLimits;
 
 fn per_key(messages: usize) -> Setup {
@@ -69,11 +70,12 @@ fn batch_ends_at_a_handlers_part_of_the_memory() {
 
 #[test]
 pub(super) fn batch_does_not_wait_for_the_memory_of_a_long_call() {
-    let setup = Setup { shards: 1, share: 400_000, ..per_key(100) };
+    let setup = Setup { shards: 1, share: 400_000, read_ahead: 3, ..per_key(100) };
     let large = Message { size: 399_000, published_at: seconds(2), ..Message::new(1, seconds(300)) };
     let mut world = world(setup, conversation(0, seconds(6), 4).chain([large]));
     world.run_until(seconds(20));
-    assert_eq!(sizes_of(&world, 0), [1, 2, 2]);
+    // Only one fetch may exceed the share.
+    assert_eq!(sizes_of(&world, 0), [1, 3, 1]);
 }
 
 #[test]
@@ -91,4 +93,21 @@ fn other_keys_pass_long_backlogs() {
     let mut world = world(per_key(100), backlogs.chain(light_traffic(seconds(20))));
     world.run_to_end();
     assert!(world.longest_healthy_wait(Duration::ZERO) < millis(100));
+}
+
+#[test]
+fn batches_stay_whole_while_long_calls_fill_the_share() {
+    let setup = Setup { shards: 8, share: 8 << 20, ..per_key(100) };
+    let messages = (0..8).flat_map(|key| conversation(key, seconds(6), 4));
+    let mut world = world(setup, messages.map(|message| Message { size: 500_000, route: 0, ..message }));
+    world.run_to_end();
+    (0..8).for_each(|key| assert_eq!(sizes_of(&world, key), [1, 4]));
+}
+
+#[test]
+fn batches_of_retries_grow_again() {
+    let inherited = Attempts { count: 1, ..Attempts::default() };
+    let mut world = world(per_key(100), repeat_n(Message { inherited, ..Message::new(0, seconds(1)) }, 100));
+    world.run_to_end();
+    assert_eq!(sizes_of(&world, 0), [1, 2, 4, 8, 16, 32, 37]);
 }

@@ -2,6 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use rsc_protocol::AssignedShard;
+use rsc_protocol::hash::key_hash;
+use rsc_protocol::retained::{EndedKeys, Record, RetainedKey};
+
 use super::*;
 
 fn per_key() -> Options {
@@ -66,4 +70,103 @@ fn only_the_message_that_crashes_its_batch_is_blamed() {
     let mut service = Service::start(options, lines.into_iter().chain(healthy_traffic(1, 600 * SECOND)));
     finish(&mut service);
     assert_eq!(service.shards[0].dead_letters, [2]);
+}
+
+#[test]
+fn suspects_take_turns_although_the_backlog_takes_long_to_read() {
+    let bystanders = (1..4).map(|key| Message::healthy(key, 5 * MILLISECOND));
+    let backlog = (4..5_000).map(|key| Message::healthy(key, SECOND));
+    let mut options = per_key();
+    options.settings.concurrency = 4;
+    let messages = [Message::fatal(0, 5 * MILLISECOND)].into_iter().chain(bystanders).chain(backlog);
+    let mut service = Service::start(options, messages);
+    service.round_trip = 10 * MILLISECOND;
+    service.run_until(|service| service.crashes == 2);
+    assert_eq!(Vec::from_iter(service.starts[..4].iter().map(Vec::len)), [2, 1, 1, 1]);
+}
+
+#[test]
+fn first_batch_is_whole_after_a_late_switch_to_batches_per_key() {
+    let declined = Message { first_end: Some(End::Declined(SECOND)), ..Message::healthy(0, MILLISECOND) };
+    let occupying = Message { published_at: 100 * MILLISECOND, ..Message::healthy(1, HOUR) };
+    let parked = vec![declined, line(SECOND / 2), line(SECOND / 2)];
+    let unread = Vec::from_iter((0..100).map(|index| line(SECOND + index * 10 * MILLISECOND)));
+    for lines in [parked, unread] {
+        let options =
+            Options { limits: per_key().limits, ..Options::with(|settings| settings.concurrency = 1) };
+        let mut service = Service::start(options, lines.into_iter().chain([occupying]));
+        service.run_for(3 * SECOND);
+        service.handle(0, Event::HandlersChanged { concurrency: 2, key_batch_size: Some(100) });
+        service.ask(0, false);
+        service.run_for(SECOND / 2);
+        assert!(service.starts.iter().all(|starts| !starts.is_empty()));
+    }
+}
+
+#[test]
+fn batches_are_whole_after_the_shard_has_waited_in_a_resize() {
+    let lines = (0..300).map(|index| Message::healthy(index % 10, SECOND));
+    let mut service = Service::start(per_key(), lines);
+    service.shards[0].epoch = Some(2);
+    let shards = &[AssignedShard { shard_index: 0, fencing_token: None }];
+    service.handle(0, Event::ShardsConfirmed { shards, watermarks: &Watermarks::new(Some(1), None) });
+    service.run_for(SECOND / 2);
+    assert!(service.starts[0].is_empty());
+    service.handle(0, Event::ShardsConfirmed { shards, watermarks: &Watermarks::default() });
+    assert_eq!(finish(&mut service).len(), 10);
+}
+
+#[test]
+fn messages_behind_an_overdue_call_come_together() {
+    let mut options = per_key();
+    options.settings.handler_timeout = 10 * SECOND;
+    options.settings.max_deliveries = Some(1);
+    let overdue = Message { ignores_cancellation: true, ..Message::healthy(0, 20 * SECOND) };
+    let lines = [1, 5, 12, 18].map(|time| line(time * SECOND));
+    let mut service = Service::start(options, lines.into_iter().chain([overdue]));
+    assert_eq!(finish(&mut service), [vec![0], vec![1, 2, 3, 4]]);
+}
+
+#[test]
+fn batches_follow_the_key_field() {
+    let mut options = per_key();
+    options.settings.key_field = Some("user".into());
+    let lines = (0..6).map(|index| Message { key: index as usize % 2, ..line(index * SECOND) });
+    let mut service = Service::start(options, lines);
+    service.shards[0].key_field = Some("user");
+    assert_eq!(finish(&mut service), [vec![0], vec![1], vec![2, 4], vec![3, 5]]);
+}
+
+#[test]
+fn messages_behind_the_call_of_a_former_owner_come_together() {
+    let mut service = Service::start(per_key(), [0, 1, 1, 3, 5].map(|time| line(time * SECOND)));
+    service.run_for(2 * SECOND);
+    let running = *service.shards[0].pending.keys().next().unwrap();
+    let record = Record {
+        member_id: service.member_id(),
+        instance_id: None,
+        lease_ms: 15_000,
+        stamp: String::new(),
+        keys: vec![RetainedKey { key_hash: key_hash(key_text(0).as_bytes()), ids: vec![running] }],
+        ended: EndedKeys::default(),
+    };
+    // From here on, the test plays the former owner.
+    service.shards[0].records.0.insert("record".to_owned(), record);
+    service.kill();
+    service.run_for(4 * SECOND);
+    service.shards[0].pending.remove(&running);
+    service.shards[0].acknowledged.insert(0);
+    service.shards[0].records.0.clear();
+    assert_eq!(finish(&mut service), [vec![0], vec![1, 2, 3, 4]]);
+}
+
+#[test]
+fn batch_may_have_ten_thousand_messages() {
+    let mut options = Options::with(|settings| settings.key_batch_size = Some(10_000));
+    options.settings.concurrency = 1;
+    options.limits = BatchLimits { messages: 10_000, per_key: 10_000 };
+    let lines = std::iter::repeat_n(line(SECOND), 10_000).chain([line(Duration::ZERO)]);
+    let mut service = Service::start(options, lines);
+    service.run_until(|service| !service.starts[1].is_empty());
+    assert_eq!(service.starts[10_000], service.starts[1]);
 }
