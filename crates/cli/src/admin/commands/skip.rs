@@ -43,7 +43,7 @@ pub struct SkipArguments {
     id: Option<EntryId>,
     #[command(flatten)]
     selection: SelectionArguments,
-    /// Skip all of the key's unfinished messages, and not only the one that blocks it
+    /// Skip all of the key's unfinished messages, not only the first
     #[arg(long, conflicts_with_all = ["shard", "id", "error"])]
     backlog: bool,
     /// Keep no dead letters of the backlog; needs --reason
