@@ -83,7 +83,9 @@ export class Consumer<T = unknown> implements AsyncDisposable {
    * @throws `ConfigError` for an invalid option, `StartError` if the consumer has not joined after 10 s,
    * `RejectedError` if the coordinator rejects it, and `SidecarError` if the child process dies.
    */
-  async run(handler: Handler<T>, { handleSignals = true }: RunOptions = {}): Promise<StopReport> {
+  async run(handler: Handler<T>, options: RunOptions = {}): Promise<StopReport> {
+    const { handleSignals = true, ...unknown } = options;
+    rejectUnknown(unknown);
     return this.#run(handler, (messages) => messages[0]!, handleSignals);
   }
 

@@ -127,6 +127,8 @@ pub(crate) struct Authenticator {
     verified_tokens: Cache<String, Caller>,
     failed_logins: LoginLimiter,
     mutations: RateLimiter<String>,
+    /// A client sends one before each change. With a shared limit, a burst of them would leave none for the changes.
+    dry_runs: RateLimiter<String>,
     key_reads: RateLimiter<String>,
     denials: RateLimiter<String>,
     pub(crate) authenticate_member_api: bool,
@@ -180,6 +182,7 @@ impl Authenticator {
             verified_tokens: Cache::new(TOKEN_CACHE_CAPACITY),
             failed_logins: LoginLimiter::per_minute(config.rate_limit.failed_logins_per_minute),
             mutations: RateLimiter::per_minute(config.rate_limit.mutations_per_minute),
+            dry_runs: RateLimiter::per_minute(config.rate_limit.mutations_per_minute),
             key_reads: RateLimiter::per_minute(
                 config.rate_limit.mutations_per_minute.saturating_mul(KEY_READS_PER_MUTATION),
             ),
@@ -364,8 +367,10 @@ impl Authenticator {
         &self,
         caller: &Caller,
         address: Option<IpAddr>,
+        is_dry_run: bool,
     ) -> Result<(), RateLimited> {
-        self.mutations.acquire(rate_limit_key(caller, address))
+        let limiter = if is_dry_run { &self.dry_runs } else { &self.mutations };
+        limiter.acquire(rate_limit_key(caller, address))
     }
 
     /// Counts a read that only the `KEYS` role allows against the caller's rate limit.

@@ -1,4 +1,4 @@
-//! What an application's accounts may do with its streams.
+//! The rights of an application's accounts on its streams.
 
 use std::fmt;
 

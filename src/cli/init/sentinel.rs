@@ -9,10 +9,10 @@ use super::inputs::{self, Addresses, Endpoint};
 pub(super) const SERVER_FILES: [&str; 3] = ["redis-1.conf", "redis-2.conf", "redis-3.conf"];
 /// The user as which operators and other sentinels log in to a sentinel.
 const ADMIN_USER: &str = "sentinel-admin";
-/// What a sentinel may do on a Redis server.
+/// The rights of a sentinel on a Redis server.
 const SENTINEL_PERMISSIONS: &str = "resetchannels &__sentinel__:hello +ping +info +role +subscribe +publish \
     +multi +exec +slaveof +replicaof +failover +config|rewrite +client|setname +client|kill +script|kill";
-/// What coordinators and applications may do on a sentinel. `@connection` alone includes `CLIENT KILL`.
+/// The rights of coordinators and applications on a sentinel. `@connection` alone includes `CLIENT KILL`.
 const LOOKUP_PERMISSIONS: &str =
     "+@connection -@dangerous +sentinel|get-master-addr-by-name +sentinel|replicas +sentinel|ckquorum";
 

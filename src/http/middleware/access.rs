@@ -76,15 +76,6 @@ pub(crate) async fn authorize(
             caller
         }
     };
-    if is_mutation && let Err(limited) = auth.record_mutation(&caller, address) {
-        let limit = limited.limit;
-        let message = format!(
-            "more than {limit} mutations within a minute \
-             (security.rate-limit.mutations-per-minute); nothing was changed"
-        );
-        let error = ApiError::rate_limited(message, limited.retry_after);
-        return Err(Denied { caller, error, should_audit: limited.is_first });
-    }
     if !is_mutation
         && route.admits_by_keys_role(request.method(), &caller)
         && let Err(limited) = auth.record_key_read(&caller)
@@ -97,6 +88,24 @@ pub(crate) async fn authorize(
         return Err(deny(caller, ApiError::rate_limited(message, limited.retry_after)));
     }
     Ok(caller)
+}
+
+/// Counts a mutation that [`authorize`] has allowed against the caller's rate limit.
+pub(super) fn count_mutation(
+    request: &HttpRequest,
+    auth: &Authenticator,
+    caller: Caller,
+    is_dry_run: bool,
+) -> Result<(), Box<Denied>> {
+    auth.record_mutation(&caller, source(request, auth).address, is_dry_run).map_err(|limited| {
+        let limit = limited.limit;
+        let message = format!(
+            "more than {limit} mutations within a minute \
+             (security.rate-limit.mutations-per-minute); nothing was changed"
+        );
+        let error = ApiError::rate_limited(message, limited.retry_after);
+        Box::new(Denied { caller, error, should_audit: limited.is_first })
+    })
 }
 
 /// Checks that the caller may read or change the messages that `selection` names.

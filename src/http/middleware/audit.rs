@@ -110,6 +110,16 @@ impl AuditGuard {
         Ok(())
     }
 
+    /// Returns whether the [recorded body](Self::record_body) asks for a dry run.
+    pub(crate) fn is_dry_run(&self) -> bool {
+        self.entry.as_ref().is_some_and(|entry| entry.dry_run)
+    }
+
+    /// Ends without an entry.
+    pub(crate) fn discard(mut self) {
+        self.entry = None;
+    }
+
     pub(crate) async fn finish_with_response(mut self, response: &ServiceResponse) {
         let change = response.request().extensions_mut().remove::<Change>();
         if let (Some(entry), Some(change)) = (&mut self.entry, change) {

@@ -7,7 +7,7 @@ use actix_web::{Error, HttpMessage};
 use tokio::sync::OwnedSemaphorePermit;
 use tracing::Instrument;
 
-use super::access::{Denied, authorize};
+use super::access::{Denied, authorize, count_mutation};
 use super::audit::AuditGuard;
 use crate::auth::Caller;
 use crate::http::error::ApiError;
@@ -69,11 +69,8 @@ async fn run_mutation(
     mut request: ServiceRequest,
     next: Next<BoxBody>,
 ) -> Result<ServiceResponse, Error> {
-    let mut audit = match authorized {
-        Ok(caller) => {
-            request.extensions_mut().insert(caller.clone());
-            AuditGuard::start(action, &request, caller)?
-        }
+    let caller = match authorized {
+        Ok(caller) => caller,
         Err(Denied { caller, error, should_audit }) => {
             if should_audit {
                 AuditGuard::start(action, &request, caller)?.finish_with_error(&error).await;
@@ -81,9 +78,23 @@ async fn run_mutation(
             return Ok(request.error_response(error));
         }
     };
+    request.extensions_mut().insert(caller.clone());
+    // The audit entry begins after this wait, so that no request can get one without being counted.
+    let body = body::buffer(&mut request).await;
+    let mut audit = AuditGuard::start(action, &request, caller.clone())?;
+    let recorded = body.and_then(|body| audit.record_body(&body));
+    let auth = &AppState::of(request.request())?.auth;
+    if let Err(denied) = count_mutation(request.request(), auth, caller, audit.is_dry_run()) {
+        if denied.should_audit {
+            audit.finish_with_error(&denied.error).await;
+        } else {
+            audit.discard();
+        }
+        return Ok(request.error_response(denied.error));
+    }
     let validate = async {
         Query::of(request.request())?;
-        audit.record_body(&body::buffer(&mut request).await?)?;
+        recorded?;
         acquire_permit(&request).await
     };
     let permit = match validate.await {

@@ -413,6 +413,13 @@ async fn rate_limits_mutations_per_user() {
         let (api, path) = (api.clone(), format!("/coord/v1/streams/{name}"));
         async move { as_user(&api, Method::POST, &path, user, Some(&create())).await }
     };
+    // Dry runs have a limit of their own, so those of a burst cannot keep its changes from being made.
+    let mut plan = create();
+    plan["dryRun"] = true.into();
+    for is_limited in [false, false, true] {
+        let response = as_user(&api, Method::POST, "/coord/v1/streams/a", "ops", Some(&plan)).await;
+        assert_eq!(response.status == StatusCode::TOO_MANY_REQUESTS, is_limited);
+    }
     assert_eq!(make("ops", "a").await.status, StatusCode::CREATED);
     // Failed mutations count too.
     assert_eq!(make("ops", "a").await.status, StatusCode::CONFLICT);

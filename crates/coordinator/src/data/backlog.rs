@@ -77,8 +77,13 @@ impl DataOperations {
         self.run_request("skip", dry_run, operation).await
     }
 
-    pub(super) async fn read_key_views(&self, group: &Group, key: &FieldText) -> Result<KeyViews> {
-        let views = KeyViews::read(&self.storage, self.storage.messages()?, group, key).await;
+    pub(super) async fn read_key_views(
+        &self,
+        group: &Group,
+        only: Option<&ShardSet>,
+        key: &FieldText,
+    ) -> Result<KeyViews> {
+        let views = KeyViews::read(&self.storage, self.storage.messages()?, group, only, key).await;
         views.map_err(failed("read blocked keys", group.key.stream_prefix()))
     }
 
@@ -86,7 +91,7 @@ impl DataOperations {
     /// shard is behind.
     pub(super) async fn warn_of_unknown_key(&self, group: &Group, selection: &Selection) -> Option<String> {
         let key = selection.key.as_ref()?;
-        let status = self.read_key_views(group, key).await.ok()?.status(group, key);
+        let status = self.read_key_views(group, None, key).await.ok()?.status(group, key);
         Some(format!("the key may be waiting all the same: {}", status.reason?))
     }
 }
@@ -95,15 +100,14 @@ impl BacklogSkip {
     async fn run(&self, limit: Option<&BTreeSet<MessageRef>>, dry_run: bool) -> Result<SkipResponse> {
         let storage = &self.data.storage;
         let group = load_group(&self.data.catalog, &self.group).await?;
-        let views = self.data.read_key_views(&group, &self.key).await?;
+        // The dry run has already searched the other shards.
+        let confirmed: Option<ShardSet> = limit.map(|limit| {
+            let read_set = group.read_set();
+            limit.iter().map(|last| last.shard_index).filter(|shard| read_set.contains(*shard)).collect()
+        });
+        let views = self.data.read_key_views(&group, confirmed.as_ref(), &self.key).await?;
         let status = views.status(&group, &self.key);
-        let shards = match limit {
-            Some(limit) => {
-                let read_set = group.read_set();
-                limit.iter().map(|last| last.shard_index).filter(|shard| read_set.contains(*shard)).collect()
-            }
-            None => views.shards_of_key(&group, &self.key),
-        };
+        let shards = confirmed.unwrap_or_else(|| views.shards_of_key(&group, &self.key));
         let last_ids = self.last_ids(&shards, limit).await?;
         let group = self.data.load_group_for_requests(&self.group, &shards).await?;
         let dead_letter_key = dead_letter_key(&self.group);

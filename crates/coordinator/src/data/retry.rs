@@ -134,7 +134,7 @@ impl Retry {
     ) -> Result<(BTreeMap<u32, Vec<Target>>, ShardSet)> {
         let searched: Vec<u32> = match &self.selection.key {
             Some(key) => {
-                self.data.read_key_views(group, key).await?.shards_of_key(group, key).iter().collect()
+                self.data.read_key_views(group, None, key).await?.shards_of_key(group, key).iter().collect()
             }
             None => group.read_set().iter().collect(),
         };

@@ -35,22 +35,25 @@ struct ShardStatus {
     is_skipping_backlog: bool,
 }
 
-/// The facts that each shard of a group's read set has on one key.
+/// The facts that the shards of a group's read set have on one key.
 #[derive(Debug)]
 pub struct KeyViews(pub BTreeMap<u32, (KeyView, Arc<RetainedKeys>)>);
 
 impl KeyViews {
+    /// Reads the whole read set, or `only` those of its shards.
     pub(crate) async fn read(
         storage: &Storage,
         messages: &dyn MessageStore,
         group: &Group,
+        only: Option<&ShardSet>,
         key: &FieldText,
     ) -> Result<Self, StoreError> {
         let read_shard = |shard: u32| async move {
             let view = messages.key_view(&group.key, shard, key.as_ref());
             Ok((shard, try_join(view, retained::poll(storage, &group.key, shard)).await?))
         };
-        let shards: Vec<u32> = group.read_set().iter().collect();
+        let is_wanted = |shard: &u32| only.is_none_or(|only| only.contains(*shard));
+        let shards: Vec<u32> = group.read_set().iter().filter(is_wanted).collect();
         stream::iter(shards).map(read_shard).buffered(MAX_IN_FLIGHT).try_collect().await.map(KeyViews)
     }
 
@@ -100,7 +103,7 @@ pub(crate) async fn read(
     group: &Group,
     key: &FieldText,
 ) -> Result<KeyStatus, StoreError> {
-    Ok(KeyViews::read(storage, messages, group, key).await?.status(group, key))
+    Ok(KeyViews::read(storage, messages, group, None, key).await?.status(group, key))
 }
 
 /// Returns whether `owner` has to give up the shard, and so starts no more messages in it.
