@@ -49,7 +49,7 @@ pub struct SkipArguments {
     /// Keep no dead letters of the backlog; needs --reason
     #[arg(long, requires = "backlog", conflicts_with_all = ["shard", "id", "error"])]
     discard: bool,
-    /// Cancel the key's running handler, instead of letting it finish
+    /// Also cancel the key's running handler
     #[arg(long, requires = "backlog", conflicts_with_all = ["shard", "id", "error"])]
     cancel: bool,
     #[command(flatten)]
