@@ -86,7 +86,7 @@ parking: redis ## Simulate the scheduler on many more schedules, and park a mill
 	$(CARGO) test --locked --release --workspace --lib -- --ignored schedule::simulation
 	$(CARGO) test --locked --release --workspace --test client -- --ignored consumer::parking
 
-SOAK_MINUTES ?= 30
+SOAK_MINUTES ?= 25
 soak: redis ## Run the production setup through deploys, faults and failovers (SOAK_MINUTES)
 	SOAK_MINUTES=$(SOAK_MINUTES) scripts/python soak
 

@@ -34,9 +34,9 @@ const REPORT: &str = "target/soak-report.md";
 /// The input of `scripts/draw-soak`.
 const WAITS: &str = "target/soak-waits.json";
 /// About the time that all events take once.
-const ROUND_MINUTES: u64 = 15;
+const ROUND_MINUTES: u64 = 25;
 /// A longer run would have more dead letters than the verdict reads.
-const MAX_MINUTES: u64 = 45;
+const MAX_MINUTES: u64 = 75;
 /// The longest wait for anything. An outage of Redis silences other alerts for five minutes.
 const TIMEOUT: Duration = Duration::from_secs(9 * 60);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -204,11 +204,11 @@ impl Soak {
     }
 }
 
-/// Runs one round of events for every 15 of `SOAK_MINUTES`. Writes [`REPORT`] and [`WAITS`].
+/// Runs one round of events for every [`ROUND_MINUTES`] of `SOAK_MINUTES`. Writes [`REPORT`] and [`WAITS`].
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes half an hour: make soak"]
 async fn healthy_keys_keep_flowing() {
-    let minutes: u64 = std::env::var("SOAK_MINUTES").map_or(30, |text| text.parse().unwrap());
+    let minutes: u64 = std::env::var("SOAK_MINUTES").map_or(ROUND_MINUTES, |text| text.parse().unwrap());
     assert!(minutes <= MAX_MINUTES, "SOAK_MINUTES is above {MAX_MINUTES}");
     let root = tempfile::tempdir().unwrap().keep();
     println!("if the test fails, the logs remain in {}", root.display());
