@@ -507,7 +507,7 @@ impl ConsumerBuilder {
     /// Like [`start_batched`](Self::start_batched), but each call gets the waiting messages of one key, in
     /// order, as far as `max` and the memory limits allow. It never waits for new messages.
     ///
-    /// [`concurrency`](Self::concurrency) is 16 by default. A batch that is [declined](super::Declined) comes
+    /// [`concurrency`](Self::concurrency) is 16 by default. A batch that is [declined](struct@super::Declined) comes
     /// again with the messages that have arrived since, unless it is being halved. A shard's consecutive
     /// messages without a key count as one key.
     ///
