@@ -39,46 +39,46 @@ const ROUTING_LEASE_CASES: &[Case] = &[
 const KEY_ORDER_CASES: &[Case] = &[
     ("OlderLayoutAppended", "key-order", NoFaults, 2),
     ("FencesNotRaised", "key-order", NoFaults, 8),
-    ("PreviousFenceNotRaised", "key-order", Crash, 4),
+    ("PreviousFenceNotRaised", "key-order", Crash, 24),
     ("RejectedSentLast", "key-order", NoFaults, 2),
-    ("RemovedShardsNotMeasured", "key-order", NoFaults, 9),
-    ("SeekKeepsWatermark", "key-order", NoFaults, 8),
+    ("RemovedShardsNotMeasured", "key-order", NoFaults, 6),
+    ("SeekKeepsWatermark", "key-order", NoFaults, 2),
     ("WatermarkIgnored", "key-order", NoFaults, 3),
-    ("WaitingMessagesBuffered", "watermark-rises", NoFaults, 85),
+    ("WaitingMessagesBuffered", "watermark-rises", NoFaults, 282),
 ];
 
 const HELD_KEY_CASES: &[Case] = &[
-    ("UndeliveredNotWalked", "key-order", NoFaults, 3),
+    ("UndeliveredNotWalked", "key-order", NoFaults, 6),
     ("CursorReadAgain", "key-order", NoFaults, 6),
     ("FenceReadAfterWalk", "key-order", NoFaults, 6),
     ("ScanLimitIgnored", "key-order", NoFaults, 7),
-    ("NewestEpochHeld", "key-order", NoFaults, 3),
+    ("NewestEpochHeld", "key-order", NoFaults, 6),
     ("EpochAdoptedFirst", "watermarks-match", NoFaults, 3),
     ("AbsentHeldKeysKept", "watermarks-match", NoFaults, 3),
-    ("HeldKeysKnownByVersion", "watermarks-match", Rollback, 17),
+    ("HeldKeysKnownByVersion", "watermarks-match", Rollback, 16),
 ];
 
-const LARGE_RUN_CASES: &[Case] = &[("FewKeysHeld", "other-keys-finish", NoFaults, 992)];
+const LARGE_RUN_CASES: &[Case] = &[("FewKeysHeld", "other-keys-finish", NoFaults, 996)];
 
 const RETAINED_KEY_CASES: &[Case] = &[
     ("RecordsIgnored", "one-handler", Network, 1_005),
     ("ExpiryIgnoresStamp", "one-handler", NoFaults, 1_010),
-    ("WillFreesAnyRecord", "one-handler", NoFaults, 1_005),
-    ("RecordLeaseFromReply", "one-handler", Network, 1_142),
-    ("KeyFreedBeforeClaim", "key-order", Network, 1_007),
-    ("ReleasedBeforeStore", "one-handler", Network, 1_012),
-    ("SeekIgnoresRecords", "seek-when-free", NoFaults, 1_007),
+    ("WillFreesAnyRecord", "one-handler", NoFaults, 1_010),
+    ("RecordLeaseFromReply", "one-handler", Network, 1_071),
+    ("KeyFreedBeforeClaim", "key-order", Network, 1_017),
+    ("ReleasedBeforeStore", "one-handler", Network, 1_013),
+    ("SeekIgnoresRecords", "seek-when-free", NoFaults, 1_003),
 ];
 
 const CONSUMER_CASES: &[Case] = &[
-    ("LateReadIgnored", "key-order", Network, 1_007),
+    ("LateReadIgnored", "key-order", Network, 1_003),
     ("LostWritesIgnored", "newest-last", Crash, 1_009),
     ("UnansweredAckForgotten", "handled-once", Network, 1_002),
-    ("CrashCountsAsFailure", "crash-loop-ends", Crash, 1_000),
-    ("NoDrainDeadline", "drain-ends", NoFaults, 1_053),
-    ("OverdueKeyFreed", "overdue-key-waits", NoFaults, 1_002),
+    ("CrashCountsAsFailure", "crash-loop-ends", Crash, 1_008),
+    ("NoDrainDeadline", "drain-ends", NoFaults, 1_010),
+    ("OverdueKeyFreed", "overdue-key-waits", NoFaults, 1_009),
     ("SkipsLaterMessages", "handled-before-acknowledged", NoFaults, 1_000),
-    ("SkipsRunningMessage", "skip-waits", NoFaults, 1_019),
+    ("SkipsRunningMessage", "skip-waits", NoFaults, 1_010),
     ("CancelsOtherKeys", "cancel-has-cause", NoFaults, 1_010),
     ("CancelledSuccessCounts", "handled-before-acknowledged", NoFaults, 1_005),
     ("CancelIgnored", "cancel-is-followed", NoFaults, 1_005),
