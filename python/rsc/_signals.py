@@ -72,7 +72,8 @@ class _Handler:
             consumer._is_signalled, consumer._is_abandoned = True, is_repeated
             consumer.stop()
         if is_repeated:
-            raise KeyboardInterrupt if number == signal.SIGINT else SystemExit(128 + number)
+            _interrupt(number, frame)
+            return
         # The handlers of Python and `asyncio.run` would interrupt the drain.
         # The latter is a `functools.partial` of a method of `asyncio.Runner`.
         owner = getattr(getattr(self.previous, "func", None), "__self__", None)
@@ -81,6 +82,23 @@ class _Handler:
         )
         if callable(self.previous) and not is_default:
             self.previous(number, frame)
+
+
+def _interrupt(number: int, frame: FrameType | None) -> None:
+    """Raises the signal's exception in the main thread, which the signal interrupted in `frame`.
+
+    An exception in asyncio's own code can lose a task's next step, and `asyncio.run` would then
+    wait for that task forever. So the event loop raises it there, as one of its next callbacks.
+    """
+
+    def raise_exception() -> None:
+        raise KeyboardInterrupt if number == signal.SIGINT else SystemExit(128 + number)
+
+    loop = asyncio._get_running_loop()
+    if loop and frame and frame.f_globals.get("__name__", "").startswith("asyncio."):
+        loop.call_soon_threadsafe(raise_exception)
+    else:
+        raise_exception()
 
 
 def _restore() -> None:

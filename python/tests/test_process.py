@@ -142,6 +142,33 @@ def test_second_ctrl_c_does_not_wait_for_the_handler(
     assert stream.pending() == 1 and stream.has_left("m")
 
 
+def test_second_ctrl_c_while_the_event_loop_resumes_a_handler(
+    servers: Servers, stream: Stream
+) -> None:
+    stream.publish("a")
+    source = """
+        async def handle(message):
+            task = asyncio.current_task()
+
+            def interrupt_before_next_step(frame, event, argument):
+                if frame.f_code is not asyncio.Handle._run.__code__ or event != "call":
+                    return
+                if getattr(frame.f_locals["self"]._callback, "__self__", None) is task:
+                    sys.setprofile(None)
+                    signal.getsignal(signal.SIGINT)(signal.SIGINT, frame)
+
+            signal.raise_signal(signal.SIGINT)
+            sys.setprofile(interrupt_before_next_step)
+            while True:
+                await asyncio.sleep(0.01)
+
+        asyncio.run(rsc.AsyncConsumer(*ARGS, **URLS, member_id="m").run(handle))
+    """
+    program = Program.start(servers, stream, PRELUDE + source)
+    assert "KeyboardInterrupt" in program.finish(-signal.SIGINT)
+    assert stream.pending() == 1 and stream.has_left("m")
+
+
 # Each runs `job` for one message, which outlasts the drain. The program lives on until the file
 # `exit` exists.
 STUCK_PRELUDE = """
