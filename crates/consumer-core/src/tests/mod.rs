@@ -1,10 +1,11 @@
-//! Tests single rules of the core in virtual time, on a Redis that loses nothing.
+//! Tests single rules of the core in virtual time, on a Redis that loses only what a test removes.
 //!
 //! The stream world of `rsc-simulation` tests the core under faults.
 
 mod alarms;
 mod cancels;
 mod idle;
+mod lost_writes;
 mod requests;
 mod service;
 
@@ -20,6 +21,7 @@ use rsc_protocol::{AssignedShard, envelope};
 
 use super::*;
 
+const OWN_NAME: &str = "own";
 const SECOND: Duration = Duration::from_secs(1);
 const TIMEOUT: Duration = Duration::from_secs(10);
 const REBALANCE_TIMEOUT: Duration = Duration::from_secs(200);
@@ -85,6 +87,7 @@ impl World {
     /// Adds a consumer that reads one message for each of `keys`, and returns its number.
     fn start(&mut self, keys: &str) -> usize {
         let settings = Settings {
+            consumer_name: OWN_NAME.to_owned(),
             concurrency: 2,
             handler_timeout: TIMEOUT,
             max_deliveries: self.max_deliveries,
@@ -224,6 +227,11 @@ impl Fixture {
     fn reply(&mut self, session: SessionId, request: &Request) -> Reply {
         let finished = self.finished.entry(session).or_default();
         match request {
+            Request::AsOwner(check, _)
+                if !self.owners.contains_key(&session) && !check.expected.is_empty() =>
+            {
+                Reply::OtherOwner(Vec::new())
+            }
             Request::AsOwner(check, step) => {
                 self.owners.insert(session, format!("{}:{}", check.name, check.new_count));
                 match step {
@@ -248,8 +256,8 @@ impl Fixture {
                 self.reads.push(session);
                 let numbers = self.read + 1..=self.keys.len().min(self.read + count);
                 self.read = *numbers.end();
-                let check =
-                    ReadCheck { first_pending: None, owner: self.owners[&session].clone().into_bytes() };
+                let owner = self.owners.get(&session).cloned().unwrap_or_default().into_bytes();
+                let check = ReadCheck { first_pending: None, owner };
                 let entries: Vec<_> = numbers.map(|number| self.entry(number)).collect();
                 Reply::Read { has_unread: entries.len() == *count, entries, check: Ok(check) }
             }
@@ -272,7 +280,8 @@ impl Fixture {
             }
             Request::CountPending => Reply::PendingCount(self.read.saturating_sub(finished.len())),
             Request::LookUpPending(ids) => {
-                let row = |id: &EntryId| PendingEntry { id: *id, consumer: String::new(), idle: 0, count: 1 };
+                let row =
+                    |id: &EntryId| PendingEntry { id: *id, consumer: OWN_NAME.into(), idle: 0, count: 1 };
                 let pending = ids.iter().filter(|id| !finished.contains(id));
                 Reply::Pending(pending.map(row).collect())
             }

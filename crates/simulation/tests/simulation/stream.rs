@@ -36,13 +36,6 @@ fn allows_unread_messages_after_a_lost_activation() {
     assert!(outcome.counts.stranded > 0, "choose a seed that still strands messages");
 }
 
-/// A shard's first owner claims the messages of a client that uses no fence, and Redis loses its takeover.
-#[test]
-fn key_ends_with_its_newest_message_after_the_first_takeover_is_lost() {
-    let plan = StreamPlan { seed: 723, faults: FaultMix::Network, mutant: None };
-    assert_eq!(run_stream(plan, false).violation, None);
-}
-
 #[test]
 fn no_violation_with_all_faults() {
     assert_no_violations(FaultMix::All);
@@ -130,13 +123,6 @@ fn unseen_consumer_events(sum: &Counters) -> Vec<&'static str> {
         ("discarded backlogs", sum.discarded),
     ];
     counts.into_iter().filter(|(_, count)| *count == 0).map(|(label, _)| label).collect()
-}
-
-/// Redis loses the read of a message whose call is overdue, and the session then reads it again.
-#[test]
-fn message_that_is_read_again_beside_its_overdue_call_stays_in_its_queue() {
-    let plan = StreamPlan { seed: 1_073, faults: FaultMix::Network, mutant: None };
-    assert_eq!(run_stream(plan, false).violation, None);
 }
 
 #[test]

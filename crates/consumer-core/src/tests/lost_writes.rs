@@ -1,0 +1,52 @@
+//! Losses of writes that are too rare for the simulation's fixed seeds.
+
+use super::*;
+
+const FIRST_ID: EntryId = EntryId { milliseconds: 1, sequence: 0 };
+
+fn first_message_pending_for(consumer: &str) -> Vec<PendingEntry> {
+    vec![PendingEntry { id: FIRST_ID, consumer: consumer.to_owned(), idle: 300_000, count: 1 }]
+}
+
+fn starts_over(actions: &[Action]) -> bool {
+    actions.iter().any(|action| matches!(action, Action::Report { notice: Notice::LostWrites, .. }))
+}
+
+/// No repeated read shows the loss of a claimed message's acknowledgement, so its key would go on without it.
+#[test]
+fn first_owner_starts_over_without_its_fence_only_if_it_has_claimed_messages() {
+    for has_claimed in [false, true] {
+        let pending = if has_claimed { first_message_pending_for("plain-client") } else { Vec::new() };
+        let mut world = World { pending, ..World::default() };
+        let consumer = world.start("a");
+        world.wait(consumer, SECOND);
+        let ticket = world.take(consumer, CallKind::Handler).unwrap();
+        world.end(consumer, ticket, &Outcome::Handled);
+        world.wait(consumer, 60 * SECOND);
+
+        world.consumers.get_mut(&consumer).unwrap().owners.clear();
+        assert_eq!(starts_over(&world.wait(consumer, 60 * SECOND)), has_claimed);
+    }
+}
+
+#[test]
+fn message_that_is_read_again_beside_its_overdue_call_is_handled_again() {
+    let mut world = World::default();
+    let consumer = world.start("a");
+    let overdue = world.time_out(consumer);
+    world.handle(consumer, Event::CancellationDelivered(overdue.call));
+
+    // Redis has lost the read. At first, the session only finds that the message is not pending.
+    let fixture = world.consumers.get_mut(&consumer).unwrap();
+    fixture.finished.values_mut().for_each(|finished| finished.extend([FIRST_ID]));
+    world.wait(consumer, 5 * SECOND);
+    let fixture = world.consumers.get_mut(&consumer).unwrap();
+    fixture.read = 0;
+    fixture.finished.clear();
+    fixture.pending = first_message_pending_for(OWN_NAME);
+    assert!(starts_over(&world.wait(consumer, 60 * SECOND)));
+
+    world.end(consumer, overdue, &Outcome::Handled);
+    world.wait(consumer, 60 * SECOND);
+    assert!(world.take(consumer, CallKind::Handler).is_some());
+}
