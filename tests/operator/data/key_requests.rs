@@ -221,6 +221,24 @@ async fn retries_leave_room_for_a_backlog_and_ended_requests_are_dropped() {
 }
 
 #[tokio::test]
+async fn former_shard_gets_no_backlog_request_if_the_current_one_refuses_it() {
+    let fixture = Fixture::new(1).await;
+    let shards = (2..).find(|shards| shard_of(b"a", *shards) != Some(0)).unwrap();
+    let current = shard_of(b"a", shards).unwrap();
+    fixture.stream.scale(shards).await;
+    fixture.redis.exec(&["XADD", &shard_key("orders", current), "2-1", "rsc-key", "a"]);
+    fixture.set(current, "requests", &"discard:2-1:Yg== ".repeat(3_855));
+
+    let backlog = json!({"key": "a", "backlog": true});
+    fixture.post("skip", backlog.clone()).await.expect_error(ErrorCode::SkipListFull);
+    assert_eq!(fixture.requests(0), "");
+
+    fixture.set(current, "requests", "");
+    fixture.post("skip", backlog).await.success();
+    assert_ne!(fixture.requests(0), "");
+}
+
+#[tokio::test]
 async fn refuses_ambiguous_requests_and_owners_that_do_not_follow_them() {
     let fixture = Fixture::new(1).await;
     for (action, body) in [

@@ -4,8 +4,8 @@ use rsc_protocol::HeartbeatResponse;
 use rsc_protocol::hash::key_hash;
 use rsc_protocol::ordering::KeyWatermark;
 
-/// The effect of the watermarks on one message.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// The effect of the watermarks on one message. Each variant stops more than the previous one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Admission {
     /// The message may start once the earlier messages of its key in its shard have finished.
     Start,

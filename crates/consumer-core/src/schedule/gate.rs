@@ -70,6 +70,8 @@ impl OverdueKeys {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Gate {
     pub(super) watermarks: Watermarks,
+    /// Replaced watermarks, which apply too until the shard's requests have been read again.
+    pub(super) earlier_watermarks: Option<Watermarks>,
     /// The retained messages whose handlers may still be running.
     pub(super) running_elsewhere: RetainedMessages,
     /// The keys of those messages, and of the ones that have yet to be claimed.
@@ -140,19 +142,30 @@ impl Gate {
     pub(super) fn may_skip(&self, key_hash: u32, epoch: u64, disposal: &Disposal) -> bool {
         // Dead letters keep their key's order across a resize.
         let is_in_order = *disposal == Disposal::Discard
-            || self.watermarks.admit_hash(Some(key_hash), epoch) == Admission::Start;
+            || self.admit_by_watermarks(Some(key_hash), epoch) == Admission::Start;
         is_in_order && !self.is_retained(key_hash) && !self.overdue.key_hashes.contains(&key_hash)
     }
 
     /// Returns whether a message of this epoch may start whatever its key is, which saves hashing it.
     pub(super) fn passes_all_keys(&self, epoch: u64) -> bool {
         let has_overdue = !self.overdue.shards.is_empty();
-        self.retained_keys.is_empty() && !has_overdue && self.watermarks.passes_all_keys(epoch)
+        self.retained_keys.is_empty()
+            && !has_overdue
+            && self.watermarks.passes_all_keys(epoch)
+            && self.earlier_watermarks.as_ref().is_none_or(|earlier| earlier.passes_all_keys(epoch))
+    }
+
+    pub(super) fn admit_by_watermarks(&self, key_hash: Option<u32>, epoch: u64) -> Admission {
+        let admission = self.watermarks.admit_hash(key_hash, epoch);
+        match &self.earlier_watermarks {
+            Some(earlier) => admission.max(earlier.admit_hash(key_hash, epoch)),
+            None => admission,
+        }
     }
 
     /// Decides about a message with this hash of its key, and this epoch.
     pub(super) fn admit_hash(&self, key_hash: Option<u32>, epoch: u64) -> Admission {
-        let admission = self.watermarks.admit_hash(key_hash, epoch);
+        let admission = self.admit_by_watermarks(key_hash, epoch);
         if admission == Admission::ShardWaits || self.overdue_in_shard == OverdueInShard::InShardOrder {
             return Admission::ShardWaits;
         }
@@ -171,7 +184,7 @@ impl Gate {
 
     /// Returns why a message that may not [start](Admission::Start) waits. Of several reasons, it names one.
     pub(super) fn held_by(&self, key_hash: Option<u32>, epoch: u64) -> HeldBy {
-        if self.watermarks.admit_hash(key_hash, epoch) != Admission::Start {
+        if self.admit_by_watermarks(key_hash, epoch) != Admission::Start {
             HeldBy::OlderMessages
         } else if self.waits_for_overdue_call(key_hash) {
             HeldBy::OverdueCall

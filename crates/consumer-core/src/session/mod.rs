@@ -183,11 +183,20 @@ impl Session {
     /// Adopts the token and the watermarks of a heartbeat response, in that order. A lower token comes from
     /// lost Redis writes.
     fn confirm(&mut self, step: &mut Step<'_>, shard: AssignedShard, watermarks: &Watermarks) {
-        let mut context = self.context(step);
+        let (tasks, mut context) = self.open(step);
         if context.lease().phase == Phase::Reading && shard.fencing_token > context.lease().fencing_token {
             context.change_lease().fencing_token = shard.fencing_token;
         }
-        context.update_shard(|shard| shard.buffer.set_watermarks(watermarks));
+        if context.shard().buffer.watermarks() == watermarks {
+            return;
+        }
+        let has_no_messages = tasks.reader.waiting_since().is_some() && !context.shard().has_unfinished();
+        if has_no_messages {
+            context.update_shard(|shard| shard.buffer.set_watermarks(watermarks));
+        } else {
+            context.update_shard(|shard| shard.buffer.set_watermarks_and_await_requests(watermarks));
+            context.session.report_at = context.now;
+        }
     }
 
     fn revoke(&mut self, step: &mut Step<'_>, obstacle: Option<Obstacle>) {

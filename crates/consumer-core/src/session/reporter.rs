@@ -1,7 +1,7 @@
 //! Reports a shard's blocked keys, and follows the requests of operators (protocol: "Blocked keys").
 //!
-//! Both go through the shard's mailbox, so they need no coordinator and survive a handoff. A shard
-//! without unfinished messages sends nothing.
+//! Both go through the shard's mailbox, so they need no coordinator and survive a handoff. An idle shard
+//! sends nothing. After a change of the watermarks, the keys that it releases wait for the next round.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -21,6 +21,7 @@ use crate::interface::notice::Work;
 use crate::interface::request::{Answer, OwnerStep, Reply, Request};
 use crate::model::ids::Task;
 use crate::model::lease::Phase;
+use crate::model::watermarks::Watermarks;
 use crate::schedule::QueueId;
 
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -53,7 +54,9 @@ enum State {
     Counting,
     /// Finds those of the messages waiting for a retry that another client has acknowledged.
     LookingUp(BTreeMap<EntryId, QueueId>),
-    ReadingRequests,
+    ReadingRequests {
+        sent_under: Watermarks,
+    },
     Storing {
         report: String,
         update: ListUpdate,
@@ -85,8 +88,7 @@ impl Reporter {
     /// Like [`Self::advance`], for a former owner. It only reads the requests, which can cancel its retained calls.
     pub(super) fn advance_in_handoff(&mut self, context: &mut Context<'_>) {
         if self.begin_round(context) {
-            context.send(Task::Reporter, Request::ReadRequests { ended: Vec::new() });
-            self.state = State::ReadingRequests;
+            self.send_read(context, Vec::new());
         }
     }
 
@@ -105,8 +107,10 @@ impl Reporter {
         // If running calls hold all memory, the shard must still learn of a request to skip an unread backlog.
         let is_stuck_in_line =
             reader.is_awaiting_memory() && context.consumer.budget.stalled_for(context.now) >= INTERVAL;
+        let must_release_keys = context.shard().buffer.is_awaiting_requests() && !reader.is_awaiting_memory();
         !context.shard().has_unfinished()
             && !is_stuck_in_line
+            && !must_release_keys
             && self.requests.is_empty()
             && context.session.key_list.is_empty()
             && context.session.stored_report == idle_report(context, reader).encode()
@@ -148,8 +152,9 @@ impl Reporter {
                 context.update_shard(|shard| shard.forget(retried));
                 self.read_requests(context, reader, skipper);
             }
-            (State::ReadingRequests, Ok(Reply::Requests(requests))) => {
+            (State::ReadingRequests { sent_under }, Ok(Reply::Requests(requests))) => {
                 apply_skips(context, &requests);
+                context.update_shard(|shard| shard.buffer.note_requests_read(sent_under));
                 skipper.forget_ended(context, &requests);
                 self.retried = apply_retries(context, &requests);
                 self.requests = requests;
@@ -193,8 +198,12 @@ impl Reporter {
             }
         };
         let ended = self.requests.iter().filter(has_ended).cloned().collect();
+        self.send_read(context, ended);
+    }
+
+    fn send_read(&mut self, context: &mut Context<'_>, ended: Vec<KeyRequest>) {
         context.send(Task::Reporter, Request::ReadRequests { ended });
-        self.state = State::ReadingRequests;
+        self.state = State::ReadingRequests { sent_under: context.shard().buffer.watermarks().clone() };
     }
 
     fn store_if_changed(&mut self, context: &mut Context<'_>, reader: &Reader) {

@@ -5,7 +5,7 @@ use rsc_protocol::key_requests::{BacklogRequest, Disposal};
 use super::*;
 
 /// Returns a request to discard the messages of the key `a` up to the number `last`.
-fn discard(last: u64, cancels_call: bool) -> KeyRequest {
+pub(super) fn discard(last: u64, cancels_call: bool) -> KeyRequest {
     let last_id = EntryId { milliseconds: last, sequence: 0 };
     KeyRequest::SkipBacklog(BacklogRequest {
         key: "a".into(),

@@ -4,6 +4,7 @@
 
 mod alarms;
 mod cancels;
+mod held_keys;
 mod idle;
 mod lost_writes;
 mod requests;
@@ -30,6 +31,8 @@ const REBALANCE_TIMEOUT: Duration = Duration::from_secs(200);
 struct Fixture {
     core: ConsumerCore,
     keys: Vec<String>,
+    /// The routing epoch of all messages.
+    epoch: Option<u64>,
     read: usize,
     /// The owner's field of each session's fence.
     owners: BTreeMap<SessionId, String>,
@@ -56,6 +59,8 @@ struct Fixture {
     request_reads: Vec<SessionId>,
     /// Whether requests for the pending messages stay unanswered.
     is_scan_held: bool,
+    /// If this is set, it collects the answers to the reads of requests, which then do not arrive by themselves.
+    late_requests: Option<Vec<Event<'static>>>,
     /// The latest wait for a message.
     wait: Option<RequestId>,
     wakes_at: Option<Duration>,
@@ -101,6 +106,7 @@ impl World {
         let fixture = Fixture {
             core: ConsumerCore::new(settings, &mut self.process),
             keys: keys.chars().map(|key| format!("{prefix}{key}")).collect(),
+            epoch: None,
             read: self.pending.len(),
             owners: BTreeMap::new(),
             report: String::new(),
@@ -116,6 +122,7 @@ impl World {
             reads: Vec::new(),
             request_reads: Vec::new(),
             is_scan_held: false,
+            late_requests: None,
             wait: None,
             wakes_at: None,
             events: VecDeque::new(),
@@ -213,7 +220,11 @@ impl Fixture {
                     if self.is_scan_held && matches!(*request, Request::ListPending { .. }) => {}
                 Action::Send(id, request) => {
                     let reply = self.reply(id.session, &request);
-                    self.events.push_back(Event::Answered(id, Ok(reply)));
+                    let answer = Event::Answered(id, Ok(reply));
+                    match (&*request, &mut self.late_requests) {
+                        (Request::ReadRequests { .. }, Some(late)) => late.push(answer),
+                        _ => self.events.push_back(answer),
+                    }
                 }
                 action => self.actions.push(action),
             }
@@ -298,6 +309,7 @@ impl Fixture {
                 Reply::Requests(self.requests.clone())
             }
             Request::ReadKeyList => Reply::KeyList(self.key_list.clone()),
+            Request::FindDeleted(_) => Reply::Ids(Vec::new()),
             Request::ReadCursor => Reply::Cursor(Some(EntryId::MIN)),
             _ => Reply::Done,
         }
@@ -306,7 +318,9 @@ impl Fixture {
     fn entry(&self, number: usize) -> Entry {
         let key = (envelope::KEY.into(), self.keys[number - 1].clone().into_bytes());
         let id = EntryId { milliseconds: number as u64, sequence: 0 };
-        let mut entry = Entry::new(id.to_string(), id, vec![key]);
+        let mut fields = vec![key];
+        fields.extend(self.epoch.map(|epoch| (envelope::EPOCH.into(), epoch.to_string().into_bytes())));
+        let mut entry = Entry::new(id.to_string(), id, fields);
         if self.full_at.is_some() {
             entry.size = 1 << 20;
         }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use rsc_actors::error::{CoordinatorError, InDoubt, Result};
 use rsc_group_core::{Group, ShardSet};
 use rsc_protocol::GroupKey;
+use rsc_protocol::hash::shard_of;
 use rsc_protocol::key_operations::SkippedBacklog;
 use rsc_protocol::key_requests::{BacklogRequest, Disposal, KeyRequest, MAX_REQUESTS_BYTES};
 use rsc_protocol::keys::{dead_letter_key, shard_key};
@@ -120,7 +121,7 @@ impl BacklogSkip {
         let unfinished = if dry_run {
             last_ids.keys().copied().collect()
         } else {
-            self.store(&last_ids).await?;
+            self.store(&group, &last_ids).await?;
             let unfinished = self.wait_for_owners(&group, &last_ids).await;
             unfinished.map_err(|error| error.with_in_doubt(InDoubt::KeyRequest))?
         };
@@ -213,13 +214,21 @@ impl BacklogSkip {
         }
     }
 
-    async fn store(&self, last_ids: &LastIds) -> Result<()> {
+    /// Begins with the key's current shard, because a skip in a former one releases the key there.
+    async fn store(&self, group: &Group, last_ids: &LastIds) -> Result<()> {
+        let routed = shard_of(self.key.as_ref(), group.shard_count);
+        let (current, others) = last_ids.keys().copied().partition(|shard| Some(*shard) == routed);
+        self.store_in_shards(current, last_ids).await?;
+        self.store_in_shards(others, last_ids).await
+    }
+
+    async fn store_in_shards(&self, shards: Vec<u32>, last_ids: &LastIds) -> Result<()> {
         let store_in = |shard: u32| async move {
             let requests = [KeyRequest::SkipBacklog(self.request(last_ids[&shard]))];
             let added = self.data.add_requests(&self.group, shard, &requests, MAX_REQUESTS_BYTES).await?;
             Ok((added == 0).then_some(shard))
         };
-        let refused = for_each_shard(&self.data, last_ids.keys().copied().collect(), store_in).await?;
+        let refused = for_each_shard(&self.data, shards, store_in).await?;
         let full: ShardSet = refused.into_iter().flatten().collect();
         if full.is_empty() {
             return Ok(());

@@ -675,7 +675,7 @@ impl Buffer {
     /// Returns the ID and epoch of the message with which the shard waits for the watermark.
     pub(crate) fn awaited(&self) -> Option<(EntryId, u64)> {
         let Some((_, Arrival::Parked(parked))) = self.arrivals.front() else { return None };
-        let admission = self.gate.watermarks.admit_hash(parked.key_hash, parked.epoch);
+        let admission = self.gate.admit_by_watermarks(parked.key_hash, parked.epoch);
         (admission == Admission::ShardWaits).then_some((parked.id, parked.epoch))
     }
 

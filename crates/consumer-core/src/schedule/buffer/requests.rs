@@ -14,6 +14,7 @@ use super::{Arrival, Buffer, QueueId};
 use crate::model::entry::Entry;
 use crate::model::retry::Attempts;
 use crate::model::settings::Order;
+use crate::model::watermarks::Watermarks;
 use crate::schedule::key_queue::KeyQueue;
 use crate::schedule::slot::{Failure, Parked, Slot};
 
@@ -44,6 +45,27 @@ impl Buffer {
         }
         self.end_delays(&due, now);
         ended
+    }
+
+    /// Replaces the watermarks, but releases no message until [`Self::note_requests_read`].
+    ///
+    /// A skip in a key's former shard can be the reason why the watermarks rise. The rest of that backlog is in
+    /// this shard, and would start before its own request was known.
+    pub(crate) fn set_watermarks_and_await_requests(&mut self, watermarks: &Watermarks) {
+        self.gate.earlier_watermarks.get_or_insert_with(|| self.gate.watermarks.clone());
+        self.set_watermarks(watermarks);
+    }
+
+    pub(crate) fn is_awaiting_requests(&self) -> bool {
+        self.gate.earlier_watermarks.is_some()
+    }
+
+    /// Releases the messages that were free to start when a read of the requests was sent.
+    pub(crate) fn note_requests_read(&mut self, sent_under: Watermarks) {
+        if self.is_awaiting_requests() {
+            self.gate.earlier_watermarks = (sent_under != self.gate.watermarks).then_some(sent_under);
+            self.apply_gate();
+        }
     }
 
     /// Replaces the requests to skip backlogs, and takes their keys out of their lanes and delays.

@@ -1,0 +1,108 @@
+//! Requests for a key whose older messages are in another shard after a resize.
+
+use rsc_protocol::hash::key_hash;
+use rsc_protocol::ordering::{HeldKey, KeyWatermark};
+
+use super::cancels::discard;
+use super::*;
+
+/// The epoch of the messages in the shard.
+const EPOCH: u64 = 2;
+
+/// Returns watermarks that hold one key per character.
+fn holding(keys: &str) -> Watermarks {
+    let held = keys.bytes().map(|key| HeldKey { key_hash: key_hash(&[key]), epoch: EPOCH - 1 });
+    Watermarks::new(Some(EPOCH - 1), Some(KeyWatermark::new(EPOCH, held.collect())))
+}
+
+impl World {
+    fn start_after_resize(&mut self, keys: &str, watermarks: &Watermarks) -> usize {
+        let consumer = self.start("");
+        self.confirm(consumer, watermarks);
+        let fixture = self.consumers.get_mut(&consumer).unwrap();
+        fixture.epoch = Some(EPOCH);
+        fixture.keys = keys.chars().map(String::from).collect();
+        self.wait(consumer, 60 * SECOND);
+        consumer
+    }
+
+    fn confirm(&mut self, consumer: usize, watermarks: &Watermarks) {
+        let shards = &[AssignedShard { shard_index: 0, fencing_token: None }];
+        self.handle(consumer, Event::ShardsConfirmed { shards, watermarks });
+    }
+
+    /// Handles all messages that may start now, and returns their number.
+    fn handle_ready(&mut self, consumer: usize) -> usize {
+        let mut handled = 0;
+        while let Some(ticket) = self.take(consumer, CallKind::Handler) {
+            self.end(consumer, ticket, &Outcome::Handled);
+            handled += 1;
+        }
+        handled
+    }
+
+    fn answer_read_of_requests(&mut self, consumer: usize) {
+        let late = self.consumers.get_mut(&consumer).unwrap().late_requests.as_mut().unwrap();
+        let answer = late.pop().unwrap();
+        self.handle(consumer, answer);
+    }
+}
+
+#[test]
+fn skip_that_releases_a_key_also_covers_its_messages_in_the_new_shard() {
+    for before in [holding("a"), Watermarks::new(Some(EPOCH - 1), None)] {
+        let mut world = World::default();
+        let consumer = world.start_after_resize("aaa", &before);
+        world.consumers.get_mut(&consumer).unwrap().requests.push(discard(2, false));
+        world.confirm(consumer, &Watermarks::new(Some(EPOCH), None));
+        let at_once = world.handle_ready(consumer);
+        world.wait(consumer, SECOND);
+        assert_eq!(at_once + world.handle_ready(consumer), 1);
+        world.wait(consumer, SECOND);
+        assert_eq!(world.consumers[&consumer].acknowledged, [1, 2, 3]);
+    }
+}
+
+#[test]
+fn read_of_requests_releases_only_the_keys_that_were_free_when_it_was_sent() {
+    let mut world = World::default();
+    let consumer = world.start_after_resize("abbccc", &holding("bc"));
+    world.consumers.get_mut(&consumer).unwrap().late_requests = Some(Vec::new());
+    world.confirm(consumer, &holding("c"));
+    world.confirm(consumer, &holding(""));
+
+    assert_eq!(world.handle_ready(consumer), 1);
+    world.answer_read_of_requests(consumer);
+    assert_eq!(world.handle_ready(consumer), 2);
+    world.answer_read_of_requests(consumer);
+    assert_eq!(world.handle_ready(consumer), 3);
+}
+
+#[test]
+fn lower_watermark_does_not_wait_for_the_requests() {
+    let mut world = World::default();
+    let consumer = world.start_after_resize("abb", &holding(""));
+    world.consumers.get_mut(&consumer).unwrap().late_requests = Some(Vec::new());
+    world.confirm(consumer, &holding("a"));
+    assert_eq!(world.handle_ready(consumer), 2);
+}
+
+#[test]
+fn skip_that_releases_a_key_also_covers_the_messages_that_the_new_shard_has_yet_to_read() {
+    let mut world = World::default();
+    let consumer = world.start_after_resize("", &holding("a"));
+    let fixture = world.consumers.get_mut(&consumer).unwrap();
+    fixture.keys = vec!["a".to_owned(); 3];
+    fixture.late_requests = Some(Vec::new());
+    let shard = AssignedShard { shard_index: 1, fencing_token: None };
+    world.handle(consumer, Event::ShardAssigned { shard, watermarks: &holding("a") });
+
+    // The takeover has read the requests before this one.
+    world.consumers.get_mut(&consumer).unwrap().requests.push(discard(2, false));
+    world.handle(consumer, Event::ShardsConfirmed { shards: &[shard], watermarks: &holding("") });
+    world.answer_read_of_requests(consumer);
+    assert_eq!(world.handle_ready(consumer), 0);
+    world.wait(consumer, SECOND);
+    world.answer_read_of_requests(consumer);
+    assert_eq!(world.handle_ready(consumer), 1);
+}
