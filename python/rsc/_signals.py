@@ -88,7 +88,7 @@ def _interrupt(number: int, frame: FrameType | None) -> None:
     """Raises the signal's exception in the main thread, which the signal interrupted in `frame`.
 
     An exception in asyncio's own code can lose a task's next step, and `asyncio.run` would then
-    wait for that task forever. So the event loop raises it there, as one of its next callbacks.
+    wait for that task forever. In such a frame, this leaves the exception to a callback.
     """
 
     def raise_exception() -> None:

@@ -24,7 +24,7 @@ pub(super) const REDIS_USERS_FILE: &str = "redis-users.txt";
 pub(super) const REDIS_ADMIN_FILE: &str = "redis-admin.password";
 pub(super) const OPERATOR_FILE: &str = "operator.env";
 pub(super) const FIRST_APP_FILE: &str = "app.env";
-pub(super) const APP_PURPOSE: &str = "environment for producers and consumers";
+pub(super) const APP_PURPOSE: &str = "environment for the application";
 
 pub(super) fn private(name: &str, purpose: &'static str, text: String) -> FileChange {
     FileChange { name: name.to_owned(), purpose, action: Action::Create { text, mode: 0o600 } }

@@ -49,7 +49,9 @@ pub(super) fn check_own_group(route: &RouteSpec, path: &str, own: &str) -> Resul
     if route.scope == Scope::Group && GroupPath::parse(path)?.0.consumer_group() == own {
         return Ok(());
     }
-    Err(forbidden(format!("the user may access only the group {own:?}")))
+    let is_publisher = route.scope == Scope::Stream && matches!(route.access, Access::Routing);
+    let consequence = if is_publisher { ", so it cannot publish" } else { "" };
+    Err(forbidden(format!("the user may access only the group {own:?}{consequence}")))
 }
 
 fn check_stream(stream_prefix: &str, streams: &Streams) -> Result<(), ApiError> {

@@ -188,7 +188,11 @@ impl Hint {
             Self::GrantPermission if style == SettingNameStyle::ConfigKeys => {
                 "grant the missing permission (see docs/operations/redis.md, or run rsc doctor)".to_owned()
             }
-            Self::GrantPermission => "grant the missing permission (see docs/operations/redis.md)".to_owned(),
+            Self::GrantPermission => {
+                "check that the account is meant for this work, or grant the missing permission (see \
+                 docs/operations/redis.md)"
+                    .to_owned()
+            }
             Self::Text(text) => (*text).to_owned(),
         }
     }

@@ -49,7 +49,7 @@ pub struct SkipArguments {
     /// Keep no dead letters of the backlog; needs --reason
     #[arg(long, requires = "backlog", conflicts_with_all = ["shard", "id", "error"])]
     discard: bool,
-    /// Also cancel the key's running handler
+    /// Also cancel the key's running handler; needs --backlog
     #[arg(long, requires = "backlog", conflicts_with_all = ["shard", "id", "error"])]
     cancel: bool,
     #[command(flatten)]
@@ -103,7 +103,7 @@ fn describe_backlog(response: &SkipResponse, backlog: &SkippedBacklog, arguments
         lines.push(format!("- {}{}", at_least(backlog.is_lower_bound), pluralize(waiting, "message")));
     }
     if arguments.cancel && !backlog.is_finished {
-        lines.push(format!("- a running handler {verb} cancelled, unless its call has other keys too, or is a request of the HTTP sidecar"));
+        lines.push(format!("- the key's running handler, if any, {verb} cancelled, unless its call has other keys too, or is a request of the HTTP sidecar"));
     }
     if !backlog.shards_without_owner.is_empty() {
         let shards: ShardSet = backlog.shards_without_owner.iter().copied().collect();

@@ -23,17 +23,17 @@ const RESIZE_CASES: &[Case] = &[
     ("GroupCreatedDuringMigration", "", NoFaults, 63),
     ("LagInsteadOfRange", "", NoFaults, 3),
     ("DanglingEntriesCounted", "", Crash, 31),
-    ("DeletedWithoutCheck", "", NoFaults, 9),
-    ("StaleDrainCheckUsed", "", NoFaults, 1),
-    ("MissingMetadataIgnored", "", Rollback, 44),
+    ("DeletedWithoutCheck", "", NoFaults, 456),
+    ("StaleDrainCheckUsed", "", NoFaults, 14),
+    ("MissingMetadataIgnored", "", Rollback, 55),
 ];
 
 const ROUTING_LEASE_CASES: &[Case] = &[
-    ("RoutingFromMemory", "", Network, 11),
-    ("ProducerLeaseFromReceipt", "", Network, 135),
-    ("PublishedAfterLease", "", Network, 115),
-    ("LateDeletion", "", Network, 663),
-    ("NoPublishMargin", "", Network, 115),
+    ("RoutingFromMemory", "", Network, 42),
+    ("ProducerLeaseFromReceipt", "", Network, 213),
+    ("PublishedAfterLease", "", Network, 488),
+    ("LateDeletion", "", Network, 58),
+    ("NoPublishMargin", "", Network, 371),
 ];
 
 const KEY_ORDER_CASES: &[Case] = &[
