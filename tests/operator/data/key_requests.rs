@@ -225,7 +225,7 @@ async fn former_shard_gets_no_backlog_request_if_the_current_one_refuses_it() {
     let fixture = Fixture::new(1).await;
     let shards = (2..).find(|shards| shard_of(b"a", *shards) != Some(0)).unwrap();
     let current = shard_of(b"a", shards).unwrap();
-    fixture.stream.scale(shards).await;
+    fixture.stream.scale(shards.into()).await;
     fixture.redis.exec(&["XADD", &shard_key("orders", current), "2-1", "rsc-key", "a"]);
     fixture.set(current, "requests", &"discard:2-1:Yg== ".repeat(3_855));
 
