@@ -18,69 +18,69 @@ const RESIZE_CASES: &[Case] = &[
     ("RemovedShardsNotDrained", "", NoFaults, 1),
     ("ActivatedUnprovisioned", "", NoFaults, 1),
     ("CacheLeaseIgnored", "", NoFaults, 1),
-    ("CountsNotCompared", "", Rollback, 176),
+    ("CountsNotCompared", "", Rollback, 75),
     ("MissingGroupIsDone", "", NoFaults, 28),
     ("GroupCreatedDuringMigration", "", NoFaults, 63),
-    ("LagInsteadOfRange", "", NoFaults, 3),
-    ("DanglingEntriesCounted", "", Crash, 31),
+    ("LagInsteadOfRange", "", NoFaults, 1),
+    ("DanglingEntriesCounted", "", Crash, 39),
     ("DeletedWithoutCheck", "", NoFaults, 456),
-    ("StaleDrainCheckUsed", "", NoFaults, 14),
+    ("StaleDrainCheckUsed", "", NoFaults, 26),
     ("MissingMetadataIgnored", "", Rollback, 55),
 ];
 
 const ROUTING_LEASE_CASES: &[Case] = &[
     ("RoutingFromMemory", "", Network, 42),
-    ("ProducerLeaseFromReceipt", "", Network, 213),
-    ("PublishedAfterLease", "", Network, 488),
-    ("LateDeletion", "", Network, 58),
-    ("NoPublishMargin", "", Network, 371),
+    ("ProducerLeaseFromReceipt", "", Network, 269),
+    ("PublishedAfterLease", "", Network, 641),
+    ("LateDeletion", "", Network, 112),
+    ("NoPublishMargin", "", Network, 766),
 ];
 
 const KEY_ORDER_CASES: &[Case] = &[
     ("OlderLayoutAppended", "key-order", NoFaults, 2),
     ("FencesNotRaised", "key-order", NoFaults, 8),
-    ("PreviousFenceNotRaised", "key-order", Crash, 24),
+    ("PreviousFenceNotRaised", "key-order", Crash, 2),
     ("RejectedSentLast", "key-order", NoFaults, 2),
-    ("RemovedShardsNotMeasured", "key-order", NoFaults, 6),
-    ("SeekKeepsWatermark", "key-order", NoFaults, 2),
+    ("RemovedShardsNotMeasured", "key-order", NoFaults, 7),
+    ("SeekKeepsWatermark", "key-order", NoFaults, 3),
     ("WatermarkIgnored", "key-order", NoFaults, 3),
-    ("WaitingMessagesBuffered", "watermark-rises", NoFaults, 282),
+    ("WaitingMessagesBuffered", "watermark-rises", NoFaults, 471),
 ];
 
 const HELD_KEY_CASES: &[Case] = &[
-    ("UndeliveredNotWalked", "key-order", NoFaults, 6),
+    ("UndeliveredNotWalked", "key-order", NoFaults, 7),
     ("CursorReadAgain", "key-order", NoFaults, 6),
     ("FenceReadAfterWalk", "key-order", NoFaults, 6),
     ("ScanLimitIgnored", "key-order", NoFaults, 7),
     ("NewestEpochHeld", "key-order", NoFaults, 6),
     ("EpochAdoptedFirst", "watermarks-match", NoFaults, 3),
     ("AbsentHeldKeysKept", "watermarks-match", NoFaults, 3),
-    ("HeldKeysKnownByVersion", "watermarks-match", Rollback, 16),
+    ("HeldKeysKnownByVersion", "watermarks-match", Rollback, 149),
 ];
 
-const LARGE_RUN_CASES: &[Case] = &[("FewKeysHeld", "other-keys-finish", NoFaults, 996)];
+const LARGE_RUN_CASES: &[Case] = &[("FewKeysHeld", "other-keys-finish", NoFaults, 992)];
 
 const RETAINED_KEY_CASES: &[Case] = &[
     ("RecordsIgnored", "one-handler", Network, 1_005),
     ("ExpiryIgnoresStamp", "one-handler", NoFaults, 1_010),
-    ("WillFreesAnyRecord", "one-handler", NoFaults, 1_010),
+    ("WillFreesAnyRecord", "one-handler", NoFaults, 1_003),
     ("RecordLeaseFromReply", "one-handler", Network, 1_071),
-    ("KeyFreedBeforeClaim", "key-order", Network, 1_017),
-    ("ReleasedBeforeStore", "one-handler", Network, 1_013),
-    ("SeekIgnoresRecords", "seek-when-free", NoFaults, 1_003),
+    ("KeyFreedBeforeClaim", "key-order", Network, 1_003),
+    ("ReleasedBeforeStore", "one-handler", Network, 1_026),
+    ("SeekIgnoresRecords", "seek-when-free", NoFaults, 1_011),
 ];
 
 const CONSUMER_CASES: &[Case] = &[
-    ("LateReadIgnored", "key-order", Network, 1_003),
+    ("LateReadIgnored", "key-order", Network, 1_000),
     ("LostWritesIgnored", "newest-last", Crash, 1_009),
-    ("UnansweredAckForgotten", "handled-once", Network, 1_002),
+    ("UnansweredAckForgotten", "handled-once", Network, 1_007),
     ("CrashCountsAsFailure", "crash-loop-ends", Crash, 1_008),
-    ("NoDrainDeadline", "drain-ends", NoFaults, 1_010),
+    ("NoDrainDeadline", "drain-ends", NoFaults, 1_157),
     ("OverdueKeyFreed", "overdue-key-waits", NoFaults, 1_009),
     ("SkipsLaterMessages", "handled-before-acknowledged", NoFaults, 1_000),
-    ("SkipsRunningMessage", "skip-waits", NoFaults, 1_010),
+    ("SkipsRunningMessage", "skip-waits", NoFaults, 1_026),
     ("CancelsOtherKeys", "cancel-has-cause", NoFaults, 1_010),
-    ("CancelledSuccessCounts", "handled-before-acknowledged", NoFaults, 1_005),
+    ("CancelledSuccessCounts", "handled-before-acknowledged", NoFaults, 1_015),
     ("CancelIgnored", "cancel-is-followed", NoFaults, 1_005),
     ("UnlistedKeysNotReported", "waiting-key-is-not-ok", NoFaults, 1_000),
 ];
