@@ -17,13 +17,9 @@
 //!
 //! | Module | Handle | Responsibility |
 //! | --- | --- | --- |
-//! | `diagnostics` | | The responses about a group's members, shards and problems |
 //! | `coordinator` | [Coordinator] | Startup, periodic jobs, heartbeats and shutdown |
 //! | `groups` | [GroupAdmin] | Creating, controlling and deleting groups |
-//! | `memory` | | Polling the memory of the Redis nodes |
-//! | `lag` | [Sampler] | Sampling lag |
-//! | `problems` | | Deriving problems from samples, metadata and memory use |
-//! | `sample` | | What consecutive readings of a group's shards show |
+//! | `monitoring` | [Sampler] | Sampling lag and memory use, and deriving problems |
 //! | `data` | [DataOperations] | Retention, stream deletion, dead letters and shard repair |
 //! | `resize` | [Resizes] | Changing a stream's shard count |
 //! | `admin` | | Validating and running admin requests |
@@ -35,16 +31,12 @@
 mod admin;
 mod coordinator;
 mod data;
-pub mod diagnostics;
 mod groups;
 mod health;
-mod lag;
-mod memory;
 mod metrics;
-mod problems;
+mod monitoring;
 mod query;
 mod resize;
-mod sample;
 mod stream;
 mod will;
 
@@ -58,7 +50,8 @@ pub use groups::GroupAdmin;
 pub use groups::controls::ControlRequest;
 pub use health::Health;
 pub use health::access::AccessProblem;
-pub use lag::sampler::Sampler;
+pub use monitoring::diagnostics;
+pub use monitoring::lag::sampler::Sampler;
 pub use query::Queries;
 pub use query::group::{GroupSnapshot, ListedGroup};
 pub use query::health::{GroupHealth, GroupOverview};

@@ -57,6 +57,8 @@ fn modules_import_only_from_lower_layers() {
     for folder in ["actors/src", "crates/coordinator/src", "crates/consumer-core/src"] {
         check(folder, "crate::", &table_in(&format!("{folder}/lib.rs")));
     }
+    let monitoring = "crates/coordinator/src/monitoring";
+    check(monitoring, "crate::monitoring::", &table_in(&format!("{monitoring}/mod.rs")));
     for module in ["schedule", "session", "shared"] {
         let folder = format!("crates/consumer-core/src/{module}");
         check(&folder, "use super::", &table_in(&format!("{folder}/mod.rs")));
@@ -90,7 +92,7 @@ fn commands_depend_neither_on_each_other_nor_on_the_server() {
 fn only_one_module_derives_problems() {
     for file in files(&[".rs"]) {
         let path = file.strip_prefix(root()).unwrap().to_str().unwrap();
-        if !path.starts_with("crates/coordinator/src/problems/") && !path.contains("tests") {
+        if !path.starts_with("crates/coordinator/src/monitoring/problems/") && !path.contains("tests") {
             let text = read(&file);
             let production = text.split("#[cfg(test)]\nmod tests").next().unwrap();
             assert!(!production.contains(" Problem::new("), "{path} derives a problem");

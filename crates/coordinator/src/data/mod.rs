@@ -3,34 +3,14 @@
 //! Each change but a skip or a retry runs under the stream mutex, which keeps the stream's groups and
 //! shards fixed.
 
-mod backlog;
-mod blocked;
-mod dead_letter_list;
-mod dead_letters;
-mod deletion;
-mod field_keys;
-pub(crate) mod headroom;
-mod idle_streams;
-mod list;
+pub(crate) mod dead_letters;
+mod keys;
 mod pending;
-pub(crate) mod pressure;
-mod pressure_plan;
-mod pressure_watch;
-mod removal;
-mod repair;
-mod requests;
-mod retention;
-pub(crate) mod retention_holders;
-mod retry;
+pub(crate) mod retention;
 mod scan;
 pub(crate) mod selection;
-mod skip;
-mod skip_targets;
 mod stream;
-mod sweep;
-pub(crate) mod trim_pass;
-mod trim_shard;
-mod trim_stages;
+mod streams;
 pub(crate) mod worker;
 
 use std::sync::Arc;
@@ -41,10 +21,10 @@ use rsc_actors::storage::Storage;
 use rsc_actors::storage::catalog::Catalog;
 use tokio::sync::Notify;
 
-pub use self::dead_letter_list::DeadLetterQuery;
-use self::headroom::Headroom;
-use self::retention_holders::HeldRetention;
-use self::trim_pass::TrimProgress;
+use self::dead_letters::headroom::Headroom;
+pub use self::dead_letters::list::DeadLetterQuery;
+use self::retention::holders::HeldRetention;
+use self::retention::trim_pass::TrimProgress;
 use crate::admin::task::AdminTasks;
 use crate::query::routing::Routing;
 use crate::stream::stream_lock::StreamLocks;

@@ -11,7 +11,8 @@ use rsc_protocol::ErrorCode;
 use rsc_store::{MutexToken, PendingOperation, PendingWork, StreamSettings};
 
 use super::stream::failed;
-use super::{DataOperations, dead_letters, repair};
+use super::streams::repair;
+use super::{DataOperations, dead_letters};
 use crate::metrics;
 use crate::stream::stream_lock;
 

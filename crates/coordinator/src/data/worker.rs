@@ -12,16 +12,17 @@ use rsc_protocol::ErrorCode;
 use rsc_store::confirmed;
 use tokio::time::Instant;
 
-use super::idle_streams::IdleStreams;
-use super::trim_pass::{self, Visit};
-use super::{DataOperations, deletion, pending};
+use super::retention::idle_streams::IdleStreams;
+use super::retention::trim_pass::{self, Visit};
+use super::streams::deletion;
+use super::{DataOperations, pending};
 use crate::metrics;
 use crate::stream::samples::IdleShards;
 
 /// [`trim_in_turn`] visits no further stream once it has read this many shards and groups.
 ///
 /// Nearly every stream has default retention, so its load on Redis must not grow with their number.
-/// They can be trimmed late, because [`super::pressure`] frees a node that nears `maxmemory`.
+/// They can be trimmed late, because [`super::retention::pressure`] frees a node that nears `maxmemory`.
 const DEFAULT_RETENTION_READS_PER_PASS: usize = 100;
 /// Such a stream is visited once in this many index refresh intervals at most, unless it is held back.
 const MIN_INTERVALS_PER_VISIT: u32 = 30;

@@ -30,7 +30,7 @@ use crate::admin::validate::{check_request, require_reason};
 use crate::admin::warnings;
 use crate::data::DataOperations;
 use crate::health::{Health, blocked};
-use crate::lag::sampler::Sampler;
+use crate::monitoring::lag::sampler::Sampler;
 use crate::query::streams::StreamReader;
 use crate::stream::groups::load_group;
 use crate::stream::history;

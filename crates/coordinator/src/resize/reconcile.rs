@@ -10,8 +10,7 @@ use rsc_actors::storage::{Storage, fences};
 use rsc_actors::{Actors, Request};
 use rsc_group_core::resize::{Action, DrainCheck, Plan, StreamView, plan_next};
 use rsc_group_core::{Command, Group, Migration, MigrationStep, ShardSet};
-use rsc_protocol::resize::BlockReason;
-use rsc_protocol::resize::Retire;
+use rsc_protocol::resize::{BlockReason, Retire};
 use rsc_protocol::{ErrorCode, GroupKey, Timestamp};
 use rsc_store::{MutexToken, ShardDeletion, ShardView};
 

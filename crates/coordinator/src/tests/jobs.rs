@@ -5,9 +5,9 @@ use std::time::Duration;
 use rsc_protocol::keys::fence_key;
 
 use crate::data::worker::RetentionWorker;
-use crate::lag::filling::MemoryReporting;
-use crate::lag::sampler::Sampling;
-use crate::memory::MemoryCheck;
+use crate::monitoring::lag::filling::MemoryReporting;
+use crate::monitoring::lag::sampler::Sampling;
+use crate::monitoring::memory::MemoryCheck;
 use crate::query::health::HealthScan;
 use crate::resize::fence_check::FenceCheck;
 use crate::tests::*;

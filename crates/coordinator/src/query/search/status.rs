@@ -3,12 +3,11 @@
 use std::collections::BTreeMap;
 
 use rsc_group_core::ScanRequest;
-use rsc_protocol::GroupKey;
-use rsc_protocol::envelope;
 use rsc_protocol::keys::{dead_letter_key, shard_key};
 use rsc_protocol::monitoring::{EntryId, Message};
 use rsc_protocol::pending::{KeyReport, MAX_REPORTED_KEYS, shorten_error, shorten_key};
 use rsc_protocol::search::{KeyMessage, MessageState};
+use rsc_protocol::{GroupKey, envelope};
 use rsc_store::{KeyView, MessageRange, StoreError, StreamMessage};
 
 use super::Search;

@@ -1,0 +1,93 @@
+//! Lists streams from the group index, reading one group's metadata per listed stream.
+
+use std::collections::BTreeMap;
+
+use futures_util::{StreamExt, TryStreamExt, stream};
+use rsc_actors::error::Result;
+use rsc_actors::storage::catalog::Catalog;
+use rsc_actors::storage::index::{IndexEntry, resolve};
+use rsc_protocol::GroupKey;
+use rsc_protocol::streams::{StreamList, StreamSummary};
+use rsc_store::{StoreError, StreamSettings};
+
+use crate::data::DataOperations;
+use crate::data::stream::{MAX_IN_FLIGHT, failed};
+
+impl DataOperations {
+    /// Lists the first `limit` streams whose prefix `include` accepts.
+    ///
+    /// # Errors
+    /// `REDIS_UNAVAILABLE`.
+    pub async fn list_streams(&self, include: impl Fn(&str) -> bool, limit: usize) -> Result<StreamList> {
+        let failed = failed("list the streams", "");
+        let mut settings = self.storage.store.all_stream_settings().await.map_err(&failed)?;
+        settings.retain(|prefix, settings| *settings != StreamSettings::default() && include(prefix));
+        let mut groups: BTreeMap<_, _> = settings.keys().map(|prefix| (prefix.clone(), Vec::new())).collect();
+        let index = self.catalog.index.recent().await.map_err(&failed)?;
+        for entry in index.entries.iter().filter(|entry| entry.key.is_some()) {
+            // Resolve only the entries that can be on this page.
+            let is_page_full = groups.len() > limit;
+            let last = if is_page_full { groups.keys().next_back().map(String::as_str) } else { None };
+            let is_wanted = |prefix: &str| last.is_none_or(|last| prefix <= last) && include(prefix);
+            if entry.candidates.iter().any(|group| is_wanted(group.stream_prefix()))
+                && let Some(group) = owner(&self.catalog, entry.candidates.clone()).await.map_err(&failed)?
+                && is_wanted(group.stream_prefix())
+            {
+                groups.entry(group.stream_prefix().to_owned()).or_default().push(group);
+            }
+        }
+        let has_more = groups.len() > limit;
+        let next = if has_more { groups.keys().take(limit).next_back().cloned() } else { None };
+        let summaries = groups.into_iter().take(limit).map(|(prefix, groups)| {
+            let settings = settings.remove(&prefix).unwrap_or_default();
+            summarize(self, prefix, groups, settings)
+        });
+        let streams = stream::iter(summaries).buffered(MAX_IN_FLIGHT).try_collect().await.map_err(&failed)?;
+        Ok(StreamList { streams, next })
+    }
+}
+
+/// Returns the group of an index entry. Reads it only if it is ambiguous and has no actor here.
+async fn owner(catalog: &Catalog, candidates: Vec<GroupKey>) -> Result<Option<GroupKey>, StoreError> {
+    if let [only] = candidates.as_slice() {
+        return Ok(Some(only.clone()));
+    }
+    let known: Vec<&GroupKey> =
+        candidates.iter().filter(|group| catalog.registry.is_known_to_exist(group)).collect();
+    if let [only] = known[..] {
+        return Ok(Some(only.clone()));
+    }
+    match resolve(&catalog.storage, candidates).await? {
+        IndexEntry::Group { group, .. } => Ok(Some(group)),
+        _ => Ok(None),
+    }
+}
+
+async fn summarize(
+    data: &DataOperations,
+    stream_prefix: String,
+    mut groups: Vec<GroupKey>,
+    settings: StreamSettings,
+) -> Result<StreamSummary, StoreError> {
+    groups.sort();
+    let mut shard_count = None;
+    for group in &groups {
+        if let IndexEntry::Group { loaded, .. } = resolve(&data.storage, vec![group.clone()]).await? {
+            shard_count = Some(loaded.group.shard_count);
+            break;
+        }
+    }
+    let retention_held_by = settings.retention_window_ms.map(|_| data.held.of(&stream_prefix));
+    Ok(StreamSummary {
+        stream_prefix,
+        shard_count,
+        consumer_groups: groups.iter().map(|group| group.consumer_group().to_owned()).collect(),
+        length: None,
+        memory_bytes: None,
+        publish_rate: None,
+        retention_window_ms: settings.retention_window_ms,
+        retention_is_default: settings.is_default_retention,
+        deleting: settings.deletion.is_some(),
+        retention_held_by: retention_held_by.unwrap_or_default(),
+    })
+}

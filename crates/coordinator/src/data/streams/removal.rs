@@ -1,0 +1,160 @@
+//! Deletes a group together with its Redis consumer group (protocol: "Removing a group from Redis").
+//!
+//! The metadata goes first, so that no shard is assigned without its consumer group. An interrupted
+//! removal therefore leaves what a plain deletion leaves, and the same request finishes it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use futures_util::{StreamExt, TryStreamExt, stream};
+use rsc_actors::error::{CoordinatorError, InDoubt, Result};
+use rsc_actors::storage::{Storage, retained};
+use rsc_actors::{Request, Response};
+use rsc_protocol::admin::{DeleteGroupRequest, GroupRemoval, GroupResponse};
+use rsc_protocol::keys::shard_key;
+use rsc_protocol::{ErrorCode, GroupKey, ShardSet, Timestamp};
+use rsc_store::{MutexToken, StreamView};
+
+use super::deletion::find_shards;
+use crate::admin::warnings;
+use crate::data::DataOperations;
+use crate::data::stream::{MAX_IN_FLIGHT, Stream, failed};
+use crate::stream::stream_lock;
+
+/// Shards that share one deadline.
+const SHARDS_PER_BATCH: usize = 256;
+
+impl DataOperations {
+    /// Deletes a group, if the coordinator has it, and removes its Redis consumer group from the shards.
+    pub(crate) async fn remove_group(
+        self: &Arc<Self>,
+        group: &GroupKey,
+        request: DeleteGroupRequest,
+    ) -> Result<GroupResponse> {
+        self.storage.messages()?;
+        let in_doubt = (!request.dry_run).then(|| InDoubt::Removal(group.clone()));
+        let data = Arc::clone(self);
+        let group = group.clone();
+        let operation = async move {
+            data.locks.locked(group.stream_prefix(), |token| remove(&data, &group, &request, token)).await
+        };
+        self.tasks.run_detached(in_doubt, operation).await
+    }
+}
+
+async fn remove(
+    data: &DataOperations,
+    group: &GroupKey,
+    request: &DeleteGroupRequest,
+    token: MutexToken,
+) -> Result<GroupResponse> {
+    let storage = &data.storage;
+    let prefix = group.stream_prefix();
+    let stream = Stream::load(&data.catalog, prefix).await?;
+    let views = find_shards(storage, prefix, &stream).await?;
+    let shards = shards_with_group(&stream, &views, group, request.force)?;
+    check_permission(storage, prefix, &shards).await?;
+    if !request.force
+        && let Some(rejection) = reject_retained_jobs(storage, group, &shards).await?
+    {
+        return Err(rejection);
+    }
+    let discarded = warnings::of_removal(storage.messages()?, group, &shards).await;
+
+    // Only the actor can tell that there is no such group, because the index may lack it.
+    let deleted = match data.actors.submit(group, Request::Delete(request.clone())).await {
+        Ok(Response::Deleted(response)) => Some(*response),
+        Ok(_) => return Err(CoordinatorError::internal()),
+        Err(error) if error.code == ErrorCode::GroupNotFound && !shards.is_empty() => None,
+        Err(error) => return Err(error),
+    };
+    if !request.dry_run {
+        let destroyed = destroy(storage, group, views.into_keys().collect(), &token).await;
+        destroyed.map_err(|error| error.with_in_doubt(InDoubt::Removal(group.clone())))?;
+        let DeleteGroupRequest { requested_by, reason, .. } = request;
+        tracing::info!(%group, %shards, requested_by, reason, "group removed from Redis");
+        data.retention_changed.notify_one();
+    }
+
+    let removal = Some(Box::new(GroupRemoval { shards, unmanaged: deleted.is_none() }));
+    let mut response = deleted.unwrap_or_else(|| GroupResponse {
+        stream_prefix: prefix.to_owned(),
+        consumer_group: group.consumer_group().to_owned(),
+        healthy: true,
+        ..GroupResponse::default()
+    });
+    response.warnings.extend(discarded);
+    Ok(GroupResponse { removal, ..response })
+}
+
+/// Returns the shards that have the Redis consumer group. Fails if it may be someone else's.
+fn shards_with_group(
+    stream: &Stream,
+    views: &BTreeMap<u32, Box<StreamView>>,
+    group: &GroupKey,
+    force: bool,
+) -> Result<ShardSet> {
+    let name = group.consumer_group();
+    let mut shards = ShardSet::new();
+    for (shard, view) in views {
+        let Some(found) = view.groups.iter().find(|found| found.consumer_group == name) else { continue };
+        if !force && stream.may_be_foreign(found) {
+            let key = shard_key(group.stream_prefix(), *shard);
+            let message = format!("consumer group {name:?} on {key} may belong to another application");
+            return Err(CoordinatorError::new(ErrorCode::UnmanagedConsumerGroup, message)
+                .with_hint("check that nothing reads it any more"));
+        }
+        shards.insert(*shard);
+    }
+    Ok(shards)
+}
+
+/// Returns the error for deleting records whose handlers are running, which would cancel those.
+pub(super) async fn reject_retained_jobs(
+    storage: &Storage,
+    group: &GroupKey,
+    shards: &ShardSet,
+) -> Result<Option<CoordinatorError>> {
+    let records = retained::poll_all(storage, group, shards).await;
+    let records = records.map_err(failed("read retained keys", group.stream_prefix()))?;
+    Ok(retained::describe(&records, shards).map(|jobs| {
+        CoordinatorError::new(ErrorCode::GroupHasActiveMembers, format!("group {group} has {jobs}"))
+            .with_hint("wait until rsc pending shows none, or force the deletion")
+    }))
+}
+
+/// Fails if Redis would deny the removal, by removing a consumer group that does not exist.
+async fn check_permission(storage: &Storage, prefix: &str, shards: &ShardSet) -> Result<()> {
+    let Some(shard) = shards.last() else { return Ok(()) };
+    destroy_on(storage, prefix, shard, &uuid::Uuid::new_v4().to_string(), Timestamp::MAX).await
+}
+
+/// Removes the consumer group from `shards` while `token` certainly holds the stream mutex.
+async fn destroy(storage: &Storage, group: &GroupKey, shards: Vec<u32>, token: &MutexToken) -> Result<()> {
+    let prefix = group.stream_prefix();
+    for batch in shards.chunks(SHARDS_PER_BATCH) {
+        let batch: ShardSet = batch.iter().copied().collect();
+        let deadlines = stream_lock::shard_deadlines(storage, prefix, token, &batch).await?;
+        let removals = deadlines.into_iter().map(|(shard, not_after)| async move {
+            destroy_on(storage, prefix, shard, group.consumer_group(), not_after).await
+        });
+        stream::iter(removals)
+            .buffer_unordered(storage.concurrency(MAX_IN_FLIGHT))
+            .try_collect::<()>()
+            .await?;
+    }
+    Ok(())
+}
+
+async fn destroy_on(
+    storage: &Storage,
+    prefix: &str,
+    shard: u32,
+    name: &str,
+    not_after: Timestamp,
+) -> Result<()> {
+    let key = shard_key(prefix, shard);
+    let in_time = storage.messages()?.destroy_group(prefix, shard, name, not_after).await;
+    let in_time = in_time.map_err(failed("remove a consumer group with XGROUP DESTROY", &key))?;
+    if in_time { Ok(()) } else { Err(CoordinatorError::store_timeout()) }
+}

@@ -1,0 +1,16 @@
+//! Builds the responses that describe a group's members, shards and problems.
+//!
+//! The API, metrics, CLI and console all display these results instead of deriving their own.
+
+mod assignments;
+mod members;
+mod responses;
+#[cfg(test)]
+mod tests;
+
+pub use assignments::assignments;
+pub use members::members;
+pub use responses::{MAX_LISTED_PROBLEMS, add_message_data, add_problems, group_list, summary};
+
+pub use crate::monitoring::problems::problems;
+pub use crate::query::shard_state::{readable, shard_states};

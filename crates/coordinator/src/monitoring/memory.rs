@@ -1,0 +1,151 @@
+//! Polls the memory of the Redis nodes (protocol: "Redis memory").
+//!
+//! Each reading has two uses. [`Pressure`] trims a node that is short of memory at once. A separate
+//! job reports what fills a node, because its many reads must not delay trimming.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use rsc_actors::runtime::Job;
+use rsc_actors::runtime::backoff::quiet_delay;
+use rsc_store::{MemoryUsage, NodeMemory};
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use crate::data::DataOperations;
+use crate::data::retention::pressure::{Pressure, TrimOutcome, is_short};
+use crate::monitoring::lag::filling::MemoryReading;
+
+/// At 1% of `maxmemory` a second, a node is full 20 s after default retention starts to shrink.
+const MIN_DELAY: Duration = Duration::from_secs(1);
+const MAX_DELAY: Duration = Duration::from_secs(3);
+/// After a check that found nothing to trim, the next one waits this many times as long as it took.
+const IDLE_DELAY_FACTOR: u32 = 10;
+const MAX_IDLE_DELAY: Duration = Duration::from_secs(10);
+/// The longest delay while the memory use stays the same.
+const MAX_QUIET_DELAY: Duration = Duration::from_secs(5);
+/// Even then, a burst that would fill an empty node in this time is noticed before the node is full.
+const BURST_FILL_TIME: Duration = Duration::from_secs(10);
+
+/// Costs one `INFO` per node, and further reads only while a node is short of memory.
+pub(crate) struct MemoryCheck {
+    data: Arc<DataOperations>,
+    reading: watch::Sender<MemoryReading>,
+    pressure: Pressure,
+    last_trim: TrimOutcome,
+    /// The nodes whose eviction policy has been logged.
+    evicting_nodes: BTreeSet<String>,
+    /// The reading with which later ones are compared, so that slow growth adds up to a change.
+    baseline: MemoryReading,
+    /// When a reading last differed from the baseline, and replaced it.
+    changed_at: Instant,
+}
+
+impl MemoryCheck {
+    pub(crate) fn new(data: Arc<DataOperations>) -> Self {
+        let reading = watch::Sender::new(MemoryReading::new());
+        MemoryCheck {
+            data,
+            reading,
+            pressure: Pressure::default(),
+            last_trim: TrimOutcome::NothingToTrim,
+            evicting_nodes: BTreeSet::new(),
+            baseline: MemoryReading::new(),
+            changed_at: Instant::now(),
+        }
+    }
+
+    /// Returns a receiver of the latest reading.
+    pub(crate) fn subscribe(&self) -> watch::Receiver<MemoryReading> {
+        self.reading.subscribe()
+    }
+
+    /// Logs each node that may evict messages once, at startup or when its policy changes.
+    fn warn_of_eviction(&mut self, nodes: &MemoryReading) {
+        for (node, memory) in nodes {
+            let Some(policy) = &memory.evicting_policy else {
+                self.evicting_nodes.remove(node);
+                continue;
+            };
+            if self.evicting_nodes.insert(node.clone()) {
+                let hint = "set maxmemory-policy to noeviction, and use another Redis for caches";
+                tracing::warn!(node, policy, hint, "Redis may evict unprocessed messages");
+            }
+        }
+    }
+}
+
+impl Job for MemoryCheck {
+    const NAME: &'static str = "memory_check";
+    const RUNS_AT_START: bool = true;
+
+    async fn run_once(&mut self) {
+        let Ok(messages) = self.data.storage.messages() else { return };
+        // The health check reports that Redis is unavailable. Without nodes, the report is cleared.
+        let nodes = messages.memory_by_node().await;
+        let nodes = nodes
+            .inspect_err(|error| tracing::debug!(%error, "failed to check the memory of Redis"))
+            .unwrap_or_default();
+        self.data.headroom.forget_nodes_with_room(&nodes);
+        self.warn_of_eviction(&nodes);
+        self.reading.send_replace(nodes.clone());
+        self.last_trim = self.pressure.trim(&self.data, &nodes).await;
+        if !is_about_equal(&self.baseline, &nodes) {
+            self.baseline = nodes;
+            self.changed_at = Instant::now();
+        }
+    }
+
+    async fn wait(&self, last_pass: Duration) {
+        let delay = match self.last_trim {
+            // A real backlog keeps a node short of memory, and each check then inspects all its shards.
+            TrimOutcome::NothingToTrim => (last_pass * IDLE_DELAY_FACTOR).clamp(MIN_DELAY, MAX_IDLE_DELAY),
+            TrimOutcome::Trimmed | TrimOutcome::Failed => last_pass.clamp(MIN_DELAY, MAX_DELAY),
+        };
+        let longest = self.reading.borrow().values().map(longest_delay).min().unwrap_or(MIN_DELAY);
+        let while_unchanged = quiet_delay(self.changed_at.elapsed(), MIN_DELAY, longest);
+        tokio::time::sleep(delay.max(while_unchanged)).await;
+    }
+}
+
+/// Returns how long a node whose memory use does not change may go without a check.
+fn longest_delay(memory: &NodeMemory) -> Duration {
+    match memory.usage {
+        MemoryUsage::Unlimited { .. } => MAX_QUIET_DELAY,
+        MemoryUsage::Limited { used_bytes, max_bytes } if !is_short(memory) => {
+            let free_share = max_bytes.saturating_sub(used_bytes) as f64 / max_bytes as f64;
+            BURST_FILL_TIME.mul_f64(free_share).min(MAX_QUIET_DELAY)
+        }
+        // A node that hides its figures may be about to fill up.
+        MemoryUsage::Limited { .. } | MemoryUsage::Hidden => MIN_DELAY,
+    }
+}
+
+/// Returns whether the nodes and their limits are the same, and none has grown or shrunk by 1% of its limit.
+fn is_about_equal(before: &MemoryReading, now: &MemoryReading) -> bool {
+    let is_close = |(before, now): (&NodeMemory, &NodeMemory)| match (before.usage, now.usage) {
+        (
+            MemoryUsage::Limited { used_bytes: used_before, max_bytes: max_before },
+            MemoryUsage::Limited { used_bytes, max_bytes },
+        ) => max_before == max_bytes && used_before.abs_diff(used_bytes) < max_bytes / 100,
+        (MemoryUsage::Unlimited { .. }, MemoryUsage::Unlimited { .. }) => true,
+        (before, now) => before == now,
+    };
+    before.keys().eq(now.keys()) && before.values().zip(now.values()).all(is_close)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_fuller_node_is_checked_more_often() {
+        let delay_ms = |used_bytes| {
+            let usage = MemoryUsage::Limited { used_bytes, max_bytes: 100 };
+            let memory = NodeMemory { usage, is_full: false, rejected_commands: 0, evicting_policy: None };
+            longest_delay(&memory).as_millis()
+        };
+        assert_eq!([0, 50, 75, 81].map(delay_ms), [5_000, 5_000, 2_500, 1_000]);
+    }
+}
