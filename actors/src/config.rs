@@ -32,7 +32,7 @@ pub struct CoordinatorSettings {
     /// How often the index of groups is read.
     pub index_refresh_interval: Duration,
     /// Maximum queued requests per group. Further requests fail with `COORDINATOR_OVERLOADED`.
-    pub mailbox_capacity: usize,
+    pub inbox_capacity: usize,
     /// Arbiters (threads) that group actors are spread over; at least one.
     pub workers: usize,
     /// The shard count of a stream that was created without one; at least 1.
@@ -80,7 +80,7 @@ impl CoordinatorSettings {
             mutex_ttl: Duration::from_secs(5),
             mutex_acquire_timeout: Duration::from_secs(2),
             index_refresh_interval: Duration::from_secs(10),
-            mailbox_capacity: 10_000,
+            inbox_capacity: 10_000,
             workers: 2,
             default_shard_count: 12,
             max_shard_count: 10_000,

@@ -24,10 +24,10 @@ pub(crate) struct Process {
     /// Runs operations and callbacks. Each client has another thread for its heartbeats.
     pub(crate) runtime: Handle,
     /// The IDs of the operations that Python should poll again.
-    pub(crate) woken: Mailbox<Vec<u64>>,
+    pub(crate) woken: Channel<Vec<u64>>,
     /// Wakes the one Python thread that waits with `poll_directly`.
     pub(crate) direct: Notifier,
-    pub(crate) logs: Mailbox<Logs>,
+    pub(crate) logs: Channel<Logs>,
     pub(crate) metrics: Registry,
     pub(crate) exit: Exit,
     child: OnceLock<Box<Process>>,
@@ -53,9 +53,9 @@ impl Process {
             pid: std::process::id(),
             forks: forkguard::Guard::try_new().map_err(io::Error::other)?,
             runtime: runtime.handle().clone(),
-            woken: Mailbox::new()?,
+            woken: Channel::new()?,
             direct: Notifier::new()?,
-            logs: Mailbox::new()?,
+            logs: Channel::new()?,
             metrics: Registry::default(),
             exit: Exit::default(),
             child: OnceLock::new(),
@@ -125,14 +125,14 @@ impl Notifier {
 }
 
 /// Data for Python, and a socket that becomes readable when there is some.
-pub(crate) struct Mailbox<T> {
+pub(crate) struct Channel<T> {
     contents: Mutex<Option<T>>,
     notifier: Notifier,
 }
 
-impl<T: Default> Mailbox<T> {
+impl<T: Default> Channel<T> {
     fn new() -> io::Result<Self> {
-        Ok(Mailbox { contents: Mutex::new(None), notifier: Notifier::new()? })
+        Ok(Channel { contents: Mutex::new(None), notifier: Notifier::new()? })
     }
 
     pub(crate) fn update(&self, change: impl FnOnce(&mut T)) {

@@ -21,7 +21,7 @@ use crate::server::tls;
 
 /// The shard count of a stream that is created without one.
 const DEFAULT_SHARD_COUNT: u32 = 12;
-const MIN_MAILBOX_CAPACITY: u32 = 10_000;
+const MIN_INBOX_CAPACITY: u32 = 10_000;
 /// Each has its own connection to Redis, and a hosted Redis may allow only a few in all. A heartbeat
 /// takes less than 0.1 ms of CPU, so two threads serve tens of thousands of members.
 const MAX_ACTOR_THREADS: usize = 2;
@@ -130,7 +130,7 @@ pub(crate) fn coordinator_settings(config: &Config, instance_id: &str) -> Coordi
         mutex_acquire_timeout: coordination.mutex_acquire_timeout,
         index_refresh_interval: coordination.index_refresh_interval,
         // Every member can have a heartbeat waiting.
-        mailbox_capacity: count(coordination.max_members_per_group.max(MIN_MAILBOX_CAPACITY)),
+        inbox_capacity: count(coordination.max_members_per_group.max(MIN_INBOX_CAPACITY)),
         // The HTTP workers use the other half.
         workers: (cores() / 2).clamp(1, MAX_ACTOR_THREADS),
         lag: rsc_coordinator::LagSettings {
@@ -223,11 +223,11 @@ mod tests {
     #[test]
     fn derives_limits_from_the_size_of_groups() {
         let large = config("coordination.max-members-per-group = 50000\nstreams.max-shard-count = 25000");
-        assert_eq!(coordinator_settings(&large, "i").mailbox_capacity, 50_000);
+        assert_eq!(coordinator_settings(&large, "i").inbox_capacity, 50_000);
         assert_eq!(max_body(&large), 3 << 20);
         let small = config("coordination.max-members-per-group = 1\nstreams.max-shard-count = 4");
         let settings = coordinator_settings(&small, "i");
-        assert_eq!((settings.mailbox_capacity, settings.default_shard_count), (10_000, 4));
+        assert_eq!((settings.inbox_capacity, settings.default_shard_count), (10_000, 4));
         assert_eq!(max_body(&small), 1 << 20);
     }
 

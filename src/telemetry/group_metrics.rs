@@ -161,7 +161,7 @@ fn record_group(labels: &Labels<'_>, overview: &GroupOverview, lag: &GroupLag) {
     let key = &overview.key;
     let labels = labels.with("stream", key.stream_prefix()).with("group", key.consumer_group());
     labels.set("rsc_group_healthy", overview.snapshot.is_ok());
-    labels.set("rsc_group_queue_depth", overview.actor.mailbox_depth as f64);
+    labels.set("rsc_group_queue_depth", overview.actor.inbox_depth as f64);
     record_lag(&labels, lag);
     record_problems(&labels, &problems(overview.snapshot.as_ref(), lag), lag.total.is_some());
     let Ok(snapshot @ GroupSnapshot { group, read_at: now, .. }) = &overview.snapshot else { return };

@@ -78,7 +78,7 @@ impl LongPollQueue {
         }
         for (envelope, reply) in replies {
             match try_park(&envelope, &reply, group) {
-                Some((parked, wait)) if self.callers.len() < settings.mailbox_capacity => {
+                Some((parked, wait)) if self.callers.len() < settings.inbox_capacity => {
                     self.park(parked, envelope, now + wait);
                 }
                 _ => ready.push((envelope, reply)),

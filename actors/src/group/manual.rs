@@ -53,7 +53,7 @@ impl<H: Host + MetadataStore + GroupIndex> ManualActor<H> {
     /// Creates an idle actor with an empty cache.
     pub fn new(host: H, settings: CoordinatorSettings, group: GroupKey) -> Self {
         let state = Some(Box::new(ActorState::new(&settings, host.now())));
-        let inbox = Arc::new(Inbox::new(settings.mailbox_capacity));
+        let inbox = Arc::new(Inbox::new(settings.inbox_capacity));
         let handle = GroupHandle { inbox, status: Arc::default(), worker: 0, generation: 0 };
         let replication = ReplicationTracker::default();
         let write_errors = WriteErrorTracker::default();

@@ -27,7 +27,7 @@ pub struct ActorStatus {
     /// The actor's state.
     pub state: ActorState,
     /// The number of queued requests.
-    pub mailbox_depth: usize,
+    pub inbox_depth: usize,
     /// The cached `storeRevision`.
     #[schema(value_type = Option<u64>)]
     pub revision: Option<StoreRevision>,
@@ -145,7 +145,7 @@ impl StatusCell {
     }
 
     /// The status of a running actor.
-    pub(crate) fn status(&self, group: &GroupKey, instance_id: &str, mailbox_depth: usize) -> ActorStatus {
+    pub(crate) fn status(&self, group: &GroupKey, instance_id: &str, inbox_depth: usize) -> ActorStatus {
         let stats = self.stats().clone();
         let state = match (&stats.error, stats.in_txn) {
             (Some(_), _) => ActorState::Unhealthy,
@@ -155,7 +155,7 @@ impl StatusCell {
         ActorStatus {
             running: true,
             state,
-            mailbox_depth,
+            inbox_depth,
             revision: stats.revision(),
             live_revision: stats.version.as_ref().map(|version| version.live_revision),
             metadata_version: stats.metadata_version,

@@ -126,7 +126,7 @@ fn mailbox_is_drained_before_futures() {
 }
 
 #[test]
-fn do_send_ignores_mailbox_capacity() {
+fn do_send_ignores_inbox_capacity() {
     in_system(async {
         let arbiter = Arbiter::new().handle();
         let (actor, mut events, _) = recorder(&arbiter);

@@ -158,7 +158,7 @@ impl Actors {
                 Err(PushError::Full) => {
                     return reject(CoordinatorError::overloaded(
                         group,
-                        shared.storage.settings.mailbox_capacity,
+                        shared.storage.settings.inbox_capacity,
                     ));
                 }
                 Err(PushError::Closed(CloseReason::Terminating, _)) => {
@@ -241,7 +241,7 @@ impl Actors {
         let reply = match handle.inbox.push(Request::Command(Command::Provisioned)) {
             Ok(reply) => reply,
             Err(PushError::Full) => {
-                return Err(CoordinatorError::overloaded(group, shared.storage.settings.mailbox_capacity));
+                return Err(CoordinatorError::overloaded(group, shared.storage.settings.inbox_capacity));
             }
             Err(PushError::Closed(CloseReason::Terminating, ..)) => {
                 return Err(CoordinatorError::terminating());

@@ -15,7 +15,7 @@ use crate::metrics;
 pub(crate) fn ensure_actor(shared: &Arc<Shared>, group: &GroupKey) -> GroupHandle {
     shared.registry.get_or_start(group, || {
         let handle = GroupHandle {
-            inbox: Arc::new(Inbox::new(shared.storage.settings.mailbox_capacity)),
+            inbox: Arc::new(Inbox::new(shared.storage.settings.inbox_capacity)),
             status: Arc::default(),
             worker: shared.runtime.arbiters.next(),
             generation: 0,

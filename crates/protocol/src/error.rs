@@ -224,7 +224,7 @@ error_codes! {
     /// The group's queue is full, or there are too many admin requests or event subscribers.
     ///
     /// The queue holds one request per allowed member, and at least 10,000. A full queue usually means
-    /// that Redis is slow; check `mailboxDepth` and `lastTransactionMs` in `GET …/actor`.
+    /// that Redis is slow; check `inboxDepth` and `lastTransactionMs` in `GET …/actor`.
     CoordinatorOverloaded = ("COORDINATOR_OVERLOADED", 503, Retry),
     /// Redis is unreachable, timed out, or is not serving requests (`READONLY`, `LOADING`, `MISCONF`).
     ///

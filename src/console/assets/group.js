@@ -460,7 +460,7 @@ function actorFacts(actor, assignments) {
   if (!actor) return [];
   const status = [
     actor.state.toLowerCase().replaceAll("_", " "),
-    `${count(actor.mailboxDepth)} queued`,
+    `${count(actor.inboxDepth)} queued`,
     plural(actor.restarts, "restart"),
   ];
   if (actor.lastTransactionMs !== null) status.push(`last transaction ${count(actor.lastTransactionMs)} ms`);

@@ -211,7 +211,7 @@ async fn health_reports_corrupt_and_missing_groups() {
         "{actor}"
     );
     assert!(
-        actor["state"].is_string() && actor["mailboxDepth"].is_u64() && actor["restarts"].is_u64(),
+        actor["state"].is_string() && actor["inboxDepth"].is_u64() && actor["restarts"].is_u64(),
         "{actor}"
     );
     let mut summary = api.get(&monitoring_path(&fine)).await.json();

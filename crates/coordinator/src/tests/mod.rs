@@ -240,7 +240,7 @@ pub(crate) async fn stored_group(coordinator: &Coordinator, group: &GroupKey) ->
 pub(crate) async fn wait_until_idle(coordinator: &Coordinator, group: &GroupKey) {
     eventually("the actor is idle", || async {
         let status = coordinator.queries().actor(group).await.unwrap();
-        status.state != ActorState::InTransaction && status.mailbox_depth == 0
+        status.state != ActorState::InTransaction && status.inbox_depth == 0
     })
     .await;
 }
@@ -258,7 +258,7 @@ pub(crate) fn scale_request(count: i64) -> ScaleRequest {
 
 /// Waits until the inbox of the `orders` group holds `depth` requests.
 pub(crate) async fn wait_until_queued(coordinator: &Coordinator, depth: usize) {
-    let is_queued = async || coordinator.queries().actor(&orders()).await.unwrap().mailbox_depth == depth;
+    let is_queued = async || coordinator.queries().actor(&orders()).await.unwrap().inbox_depth == depth;
     eventually(&format!("{depth} requests are queued"), is_queued).await;
 }
 

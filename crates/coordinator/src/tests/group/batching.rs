@@ -82,7 +82,7 @@ fn full_inbox_rejects_then_recovers() {
     with_paused_clock(async {
         let store = FaultyStore::new(long_mutex_store());
         let mut settings = long_lease("a");
-        settings.mailbox_capacity = 3;
+        settings.inbox_capacity = 3;
         let coordinator = start(settings, &store);
         create(&coordinator, &orders(), 4).await;
         store.block("lock_and_load");

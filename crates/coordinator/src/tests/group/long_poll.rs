@@ -237,9 +237,9 @@ fn peer_commit_ends_long_poll() {
 }
 
 #[test]
-fn parks_no_more_polls_than_the_mailbox_holds() {
+fn parks_no_more_polls_than_the_inbox_holds() {
     with_paused_clock(async {
-        let settings = CoordinatorSettings { mailbox_capacity: 1, ..long_interval() };
+        let settings = CoordinatorSettings { inbox_capacity: 1, ..long_interval() };
         let coordinator = start(settings, &long_mutex_store());
         create(&coordinator, &orders(), 1).await;
         let mut first = reader(&coordinator, "a").await;

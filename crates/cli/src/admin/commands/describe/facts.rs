@@ -23,7 +23,7 @@ use crate::admin::output::table::TableBuilder;
 pub(super) struct ActorStatus {
     instance_id: String,
     state: ActorState,
-    mailbox_depth: u64,
+    inbox_depth: u64,
     restarts: u64,
     last_transaction_ms: Option<u64>,
     redis_time_behind_ms: Option<i64>,
@@ -96,7 +96,7 @@ fn describe_actor(actor: &ActorStatus) -> String {
     let state = wire_name(actor.state).to_lowercase().replace('_', " ");
     let mut parts = vec![
         format!("{state} on {}", actor.instance_id),
-        format!("{} queued", actor.mailbox_depth),
+        format!("{} queued", actor.inbox_depth),
         pluralize(actor.restarts, "restart"),
     ];
     parts.extend(actor.last_transaction_ms.map(|millis| format!("last transaction {millis}ms")));
