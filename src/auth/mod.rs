@@ -248,7 +248,7 @@ impl Authenticator {
     }
 
     /// Whether the caller's token has expired, or its user has changed since it authenticated.
-    pub(crate) fn is_outdated(&self, caller: &Caller) -> bool {
+    fn is_outdated(&self, caller: &Caller) -> bool {
         let Some(name) = &caller.user else { return false };
         let is_unchanged = self.user_with(name, &caller.credential).is_some_and(|user| {
             user.roles == caller.roles && user.streams == caller.streams && user.group == caller.group

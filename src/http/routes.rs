@@ -8,8 +8,8 @@ use rsc_protocol::controls::{CancelSeekRequest, PauseRequest, ResumeRequest, See
 
 use super::error::ApiError;
 use super::handlers::{
-    audit, console, controls, events, groups, heartbeat, lag, login, monitoring, probes, producer_routing,
-    resizes, stream_reads, streams, will,
+    audit, console, controls, groups, heartbeat, lag, login, monitoring, probes, producer_routing, resizes,
+    stream_reads, streams, will,
 };
 use super::middleware::guard::guard;
 use super::openapi::{self, ApiDocs};
@@ -90,7 +90,6 @@ pub(super) fn table() -> Vec<Route> {
         monitoring("session", "/session").filtered().get(login::session),
         monitoring("compatibility", "/compatibility").filtered().get(monitoring::compatibility),
         monitoring(AUDIT, "/audit").filtered().query(&["limit", "before", "list"]).get(audit::read),
-        monitoring("events", "/events").filtered().query(events::PARAMETERS).get(events::events),
         monitoring("groups", "/groups")
             .filtered()
             .query(&["stream", "limit", "after"])

@@ -12,7 +12,6 @@ use super::error::ApiError;
 use super::permits::RequestPermits;
 use crate::auth::Authenticator;
 use crate::services::audit::AuditLog;
-use crate::services::events::EventHub;
 use crate::telemetry::group_metrics::GroupMetrics;
 
 pub(crate) struct AppState {
@@ -24,7 +23,6 @@ pub(crate) struct AppState {
     pub(crate) auth: Authenticator,
     pub(crate) permits: RequestPermits,
     pub(crate) audit: AuditLog,
-    pub(crate) events: Arc<EventHub>,
     pub(crate) is_https: bool,
     pub(crate) accepts_wills: bool,
     pub(crate) group_metrics: GroupMetrics,

@@ -31,7 +31,6 @@ use crate::auth::{Authenticator, GeneratedCredentials};
 use crate::config::{Config, ServerConfig, Sources};
 use crate::http::{AppState, RequestPermits};
 use crate::services::audit::AuditLog;
-use crate::services::events::EventHub;
 use crate::telemetry::group_metrics::GroupMetrics;
 use crate::telemetry::metrics;
 
@@ -122,12 +121,6 @@ impl RunningServer {
         if is_usable {
             rt::spawn(warn_of_missing_permissions(coordinator.clone()));
         }
-        let events = Arc::<EventHub>::default();
-        let event_poller = rt::spawn({
-            let events = Arc::clone(&events);
-            let coordinator = coordinator.clone();
-            async move { events.run(coordinator).await }
-        });
         let state = Data::new(AppState {
             coordinator: coordinator.clone(),
             instance_id: instance_id.clone(),
@@ -136,13 +129,12 @@ impl RunningServer {
             auth,
             permits: RequestPermits::default(),
             audit: AuditLog::new(stores.audit),
-            events: Arc::clone(&events),
             is_https: certificate.is_some(),
             accepts_wills: config.server.wills,
             group_metrics: GroupMetrics::new(&config.telemetry),
             metrics: metrics.clone(),
         });
-        let mut background = vec![event_poller];
+        let mut background = Vec::new();
         if let Some(certificate) = &certificate {
             background.push(reload::spawn(Arc::clone(certificate), certificate.started_with.clone())?);
         }

@@ -1,5 +1,4 @@
-//! Background services: the audit log, the connection table and the event feed.
+//! Background services: the audit log and the connection table.
 
 pub(crate) mod audit;
 pub(crate) mod connections;
-pub(crate) mod events;

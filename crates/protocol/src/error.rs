@@ -221,7 +221,7 @@ error_codes! {
     ///
     /// This normally passes within a second. Otherwise `rsc describe` shows what it is waiting for.
     GroupNotReady = ("GROUP_NOT_READY", 503, Retry),
-    /// The group's queue is full, or there are too many admin requests or event subscribers.
+    /// The group's queue is full, or there are too many admin requests.
     ///
     /// The queue holds one request per allowed member, and at least 10,000. A full queue usually means
     /// that Redis is slow; check `inboxDepth` and `lastTransactionMs` in `GET …/actor`.

@@ -1,4 +1,4 @@
-//! The events in a group's history and event stream (protocol: "Redis storage").
+//! The events in a group's history (protocol: "Redis storage").
 
 use serde::{Deserialize, Serialize};
 

@@ -36,7 +36,7 @@ export function hasToken() {
   return sessionStorage.getItem(TOKEN_KEY) !== null;
 }
 
-export function headers() {
+function headers() {
   const token = sessionStorage.getItem(TOKEN_KEY);
   return token ? { authorization: `Bearer ${token}` } : {};
 }
@@ -54,14 +54,14 @@ export function adminPath(group, ...rest) {
   return path("streams", group.stream, "groups", group.name, ...rest);
 }
 
-export function url(endpoint) {
+function url(endpoint) {
   return new URL(endpoint, BASE);
 }
 
 const UNKNOWN_OUTCOME = "; the change may have been applied, so check before retrying";
 
 /** Converts an error response to an `ApiError`. */
-export async function responseError(response, method) {
+async function responseError(response, method) {
   const requestId = response.headers.get("x-request-id");
   let body = null;
   try {

@@ -158,12 +158,6 @@ export class AuditPage {
   }
 
   tick() {}
-
-  event() {
-    if (this.pages.length > 1) return;
-    clearTimeout(this.reloadTimer);
-    this.reloadTimer = setTimeout(() => this.load(), 400);
-  }
 }
 
 function readable(path) {

@@ -3,7 +3,6 @@
 import { h, replace, setAttribute, setText, escapeInvisible } from "./dom.js";
 import { onUnauthorized, setToken } from "./api.js";
 import { duration } from "./format.js";
-import { EventStream } from "./live.js";
 import { LoginPage, readSession, renderUser } from "./login.js";
 import { OverviewPage } from "./overview.js";
 import { GroupPage } from "./group.js";
@@ -13,17 +12,11 @@ import { currentRoute } from "./urls.js";
 
 const byId = (id) => document.getElementById(id);
 const main = byId("main");
-/** The event stream is suspended after the tab has been hidden for this long. */
-const HIDDEN_MS = 30_000;
 const SESSION_EXPIRED = "Your session has expired. Log in again.";
 
 let session = null;
 let page = null;
-let live = null;
 let currentHash = "";
-let suspendTimer = null;
-/** Connection state of the event stream. */
-let state = { live: false, since: Date.now(), reason: "" };
 
 function show(next) {
   page?.stop();
@@ -80,8 +73,6 @@ function enter(next, pageName) {
 }
 
 function logIn(reason) {
-  live?.stop();
-  live = null;
   session = null;
   setToken(null);
   byId("user").replaceChildren();
@@ -103,19 +94,6 @@ async function startSession() {
   }
   document.body.classList.remove("locked");
   renderUser(byId("user"), session, () => logIn(""));
-  state = { live: false, since: Date.now(), reason: "" };
-  live?.stop();
-  live = new EventStream({
-    onEvent: (event) => page?.event(event),
-    onState: (next) => {
-      const reconnected = next.live && !state.live && state.wasDisconnected;
-      state = { ...next, wasDisconnected: state.wasDisconnected || !next.live };
-      showState();
-      // Missed events are replayed, but polled data needs a refresh.
-      if (reconnected) page?.requestRefresh?.();
-    },
-    onUnauthorized: () => logIn(SESSION_EXPIRED),
-  });
   route();
   showState();
 }
@@ -124,12 +102,8 @@ function showState() {
   const element = byId("live");
   const banner = byId("banner");
   if (!session) return;
-  const {
-    live: isLive,
-    since: startedAt,
-    reason,
-  } = state.live && page?.polling?.outage ? { live: false, ...page.polling.outage } : state;
-  if (isLive) {
+  const outage = page?.polling?.outage;
+  if (!outage) {
     setAttribute(element, "data-live", "yes");
     setText(element, "live");
     banner.hidden = true;
@@ -139,9 +113,6 @@ function showState() {
   }
   setAttribute(element, "data-live", "no");
   setText(element, "not live");
-  const since = Date.now() - startedAt;
-  // Skip the banner for brief interruptions.
-  if (since < 1_000 && !reason) return;
   document.body.classList.add("stale");
   if (banner.hidden) {
     banner.hidden = false;
@@ -152,20 +123,14 @@ function showState() {
       h("span", { id: "banner-why" }),
     );
   }
-  setText(byId("banner-since"), ` for ${duration(since)}, trying again.`);
-  setText(byId("banner-why"), reason ? ` Data may be stale: ${reason}.` : " Data may be stale.");
+  setText(byId("banner-since"), ` for ${duration(Date.now() - outage.since)}, trying again.`);
+  setText(byId("banner-why"), ` Data may be stale: ${outage.reason}.`);
 }
 
 onUnauthorized(() => session && logIn(SESSION_EXPIRED));
 addEventListener("hashchange", route);
 document.addEventListener("visibilitychange", () => {
-  clearTimeout(suspendTimer);
-  if (document.hidden) {
-    suspendTimer = setTimeout(() => live?.suspend(), HIDDEN_MS);
-    return;
-  }
-  live?.resume();
-  page?.requestRefresh?.();
+  if (!document.hidden) page?.requestRefresh?.();
 });
 byId("skip").addEventListener("click", (event) => {
   event.preventDefault();

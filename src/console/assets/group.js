@@ -27,7 +27,7 @@ import * as controls from "./controls.js";
 
 /** Minimum time between refreshes. */
 const COALESCE_MS = 500;
-/** Some data, such as drain progress, changes without events and has to be polled. */
+/** The polling interval during a rebalance or a resize. */
 const BUSY_POLL_MS = 1_000;
 const IDLE_POLL_MS = 3_000;
 /** Waits this multiple of the last refresh time, so that large groups are polled less often. */
@@ -254,17 +254,12 @@ export class GroupPage {
     this.wake?.();
   }
 
-  event(event) {
-    if (event.data.streamPrefix === this.group.stream && event.data.consumerGroup === this.group.name)
-      this.requestRefresh();
-  }
-
   requestRefresh() {
     this.refreshRequested = true;
     this.wake?.();
   }
 
-  /** Refreshes until the page is closed: soon after an event, and otherwise at the polling interval. */
+  /** Refreshes until the page is closed: soon after an action, and otherwise at the polling interval. */
   async watch() {
     const { signal } = this.abort;
     while (!signal.aborted) {

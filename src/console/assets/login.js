@@ -69,7 +69,6 @@ export class LoginPage {
 
   stop() {}
   tick() {}
-  event() {}
 }
 
 /** Renders the user name, roles and logout button. */

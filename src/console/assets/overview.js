@@ -13,8 +13,6 @@ import { PollStatus } from "./live.js";
 import { groupUrl } from "./urls.js";
 
 const PAGE_SIZE = 25;
-/** A longer list is only polled, because reloading it after every event would be too expensive. */
-const MAX_GROUPS_FOR_EVENTS = 1_000;
 const GROUPS_MS = 3_000;
 
 export class OverviewPage {
@@ -40,7 +38,9 @@ export class OverviewPage {
         },
       },
     });
-    const create = button("Create stream", () => createStream({ session, onDone: () => this.event() }));
+    const create = button("Create stream", () =>
+      createStream({ session, onDone: () => this.requestRefresh() }),
+    );
     this.element = h(
       "div",
       { class: "overview" },
@@ -124,10 +124,8 @@ export class OverviewPage {
     this.show();
   }
 
-  event() {
-    if (this.groups?.length > MAX_GROUPS_FOR_EVENTS) return;
-    clearTimeout(this.refreshTimer);
-    this.refreshTimer = setTimeout(() => this.refresh().catch((error) => this.failed(error)), 400);
+  requestRefresh() {
+    this.refresh().catch((error) => this.failed(error));
   }
 
   show() {

@@ -6,6 +6,7 @@ import { amount, bytes, count, duration, isKnown, plural, rate, shards } from ".
 import { checkField, durationField, textField } from "./dialog.js";
 import { confirmPlan, removeFromRedis } from "./actions.js";
 import { createGroup, createStream } from "./create.js";
+import { PollStatus } from "./live.js";
 import { canWrite } from "./login.js";
 import { groupUrl } from "./urls.js";
 
@@ -35,6 +36,7 @@ export class StreamsPage {
       this.list,
     );
     this.pages = [""];
+    this.polling = new PollStatus();
   }
 
   start() {
@@ -44,10 +46,13 @@ export class StreamsPage {
   async refresh() {
     const after = this.pages.at(-1);
     this.dueAt = Infinity;
+    this.polling.started();
     const list = await get(`monitoring/streams?${new URLSearchParams({ limit: PAGE_SIZE, after })}`).catch(
       (error) => error,
     );
     this.dueAt = performance.now() + POLL_MS;
+    if (list instanceof Error) this.polling.failed(list);
+    else this.polling.succeeded();
     const renderKey = JSON.stringify([after, list, list.message]);
     if (after !== this.pages.at(-1) || renderKey === this.renderKey) return;
     this.renderKey = renderKey;
@@ -138,8 +143,6 @@ export class StreamsPage {
   tick() {
     if (performance.now() >= this.dueAt) this.refresh();
   }
-
-  event() {}
 }
 
 function describeHolder(holder) {

@@ -3,7 +3,6 @@
 pub(crate) mod audit;
 pub(crate) mod console;
 pub(crate) mod controls;
-pub(crate) mod events;
 pub(crate) mod groups;
 pub(crate) mod heartbeat;
 pub(crate) mod lag;

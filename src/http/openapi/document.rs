@@ -115,11 +115,6 @@ impl OperationDoc {
     }
 }
 
-const LAST_EVENT_ID: Header = Header {
-    name: "Last-Event-ID",
-    description: "Resume after this event ID. Takes precedence over `lastEventId`.",
-    schema: message_id,
-};
 const IF_NONE_MATCH: Header = Header {
     name: "If-None-Match",
     description: "The `ETag` of a cached response. Returns 304 if it is still current.",
@@ -295,8 +290,6 @@ fn operation_doc(id: &str) -> Option<OperationDoc> {
         "session" => read("Get the current user and roles", schema::<SessionResponse>),
         "compatibility" => read("Get supported versions and limits", schema::<Compatibility>),
         "audit" => read("List audit entries, newest first", schema::<AuditResponse>),
-        "events" => text_response("Stream group changes as server-sent events", &["text/event-stream"])
-            .with_headers(&[LAST_EVENT_ID]),
         "groups" => read("List groups", schema::<GroupList>),
         "members" => read("List a group's members, including recently terminated ones", schema::<Members>),
         "assignments" => read(
@@ -374,8 +367,6 @@ fn in_query(route: &RouteSpec, name: &str) -> (&'static str, Value) {
         ),
         "cursor" => ("Continue a search. Pass `next` or `follow`, and the same key, range and states.", text),
         "stream" => ("Filter by stream prefix.", text),
-        "group" => ("Filter by consumer group.", text),
-        "lastEventId" => ("Alternative to the Last-Event-ID header.", message_id()),
         _ => ("", text),
     }
 }

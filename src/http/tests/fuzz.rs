@@ -70,7 +70,6 @@ const PATHS: &[&str] = &[
     "/coord/v1/monitoring/health",
     "/coord/v1/monitoring/audit",
     "/coord/v1/monitoring/session",
-    "/coord/v1/monitoring/events",
     "/coord/v1/auth/login",
     "/openapi.json",
     "/docs",
@@ -81,8 +80,7 @@ const PATHS: &[&str] = &[
     "/metrics",
     "/@",
 ];
-const PARAMETERS: &[&str] =
-    &["limit", "before", "stream", "group", "shard", "order", "from", "to", "lastEventId", "dryRun", "x"];
+const PARAMETERS: &[&str] = &["limit", "before", "stream", "shard", "order", "from", "to", "dryRun", "x"];
 
 /// Valid bodies to mutate.
 fn bodies() -> Vec<Value> {

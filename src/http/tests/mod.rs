@@ -33,7 +33,6 @@ fn state(insecure: bool) -> Data<AppState> {
         auth: Authenticator::new(&config.security, insecure).unwrap().0,
         permits: Default::default(),
         audit: AuditLog::new(None),
-        events: Arc::default(),
         is_https: false,
         accepts_wills: true,
         group_metrics: GroupMetrics::new(&Default::default()),

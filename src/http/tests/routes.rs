@@ -100,7 +100,6 @@ async fn rejects_unsupported_methods() {
         (format!("{root}/auth/login"), "POST"),
         (format!("{root}/monitoring/session"), "GET, HEAD"),
         (format!("{root}/monitoring/audit"), "GET, HEAD"),
-        (format!("{root}/monitoring/events"), "GET, HEAD"),
         (format!("{root}/monitoring/compatibility"), "GET, HEAD"),
         (format!("{root}/streams/p/groups/g/members/m"), "DELETE"),
         (format!("{root}/streams/p/scale"), "POST"),

@@ -134,7 +134,7 @@ impl OpenConnection {
         self.closed.notified().await;
     }
 
-    /// Marks the connection as a member's or an event subscriber's, which others cannot displace.
+    /// Marks the connection as a member's, which others cannot displace.
     pub(crate) fn protect(&self) {
         self.update(|state| state.pool = Pool::Protected);
     }

@@ -62,8 +62,6 @@ const SERVER: &[Metric] = define! {
         "Connections closed at a limit: `idle`, `request_timeout`, `response_timeout`, `memory`, \
          `max_connections`.";
     Counter rsc_http_panics_total() "Panics in request handlers. Always a bug.";
-    Gauge rsc_sse_clients() "Connected event subscribers.";
-    Counter rsc_sse_clients_dropped_total() "Event subscribers disconnected for falling behind.";
     Counter rsc_audit_entries_total(outcome) "Audit entries logged.";
     Counter rsc_audit_write_failures_total() "Audit entries that could not be written to Redis.";
     Gauge rsc_build_info(version) "Always 1.";

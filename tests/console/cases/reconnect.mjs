@@ -28,7 +28,6 @@ export default async function ({ page, url, ask, until }) {
   await openTab(page, "Coordination");
   await until("events arrive again", async () => (await page.locator(".timeline").innerText()).replace(/\s+/g, " ").includes("worker-b joined"));
 
-  // The event stream stays open, but polling fails.
   await ask("pause redis");
   const showsOutage = async () => (await live.innerText()) === "not live" && /Not live for \d+ s, .*may be stale: .*(redis|no response yet)/i.test(await banner.innerText());
   await until("the group page shows the outage", showsOutage);

@@ -542,23 +542,18 @@ async fn concurrent_logins_do_not_bypass_limit() {
 }
 
 #[tokio::test]
-async fn event_stream_ends_when_token_expires() {
+async fn cached_token_is_refused_once_it_has_expired() {
     let daemon = Daemon::memory().secure(&users("token-ttl = '5s'")).start();
     let api = daemon.api();
-    assert_eq!(api.get("/coord/v1/monitoring/events").await.status, StatusCode::UNAUTHORIZED);
     let login = json!({"username": "reader", "password": "pw-reader"});
     let token = api.post("/coord/v1/auth/login", &login).await.success()["accessToken"].clone();
-    let events = || api.request(Method::GET, "/coord/v1/monitoring/events");
-    let mut by_token = events().bearer_auth(token.as_str().unwrap()).send().await.unwrap();
-    let by_password = events().basic_auth("reader", Some("pw-reader")).send().await.unwrap();
-    assert_eq!((by_token.status(), by_password.status()), (StatusCode::OK, StatusCode::OK));
-    tokio::time::timeout(DEADLINE, async { while by_token.chunk().await.unwrap().is_some() {} })
-        .await
-        .unwrap();
-    // The stream opened with Basic credentials stays connected.
-    let listening = as_user(&api, Method::GET, "/metrics", "prom", None).await.body;
-    let listening = String::from_utf8(listening).unwrap();
-    assert!(listening.contains("rsc_sse_clients 1"), "{listening}");
+    let status = async || {
+        let request = api.request(Method::GET, "/coord/v1/monitoring/groups");
+        api.send(request.bearer_auth(token.as_str().unwrap())).await.status
+    };
+    assert_eq!(status().await, StatusCode::OK);
+    rsc_testkit::wait_until("the token is refused", async || status().await == StatusCode::UNAUTHORIZED)
+        .await;
 }
 
 const APPLICATIONS: &str = "users = [\n\

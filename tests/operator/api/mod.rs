@@ -6,7 +6,6 @@ pub(crate) mod bodies;
 mod connections;
 pub(crate) mod console;
 pub(crate) mod errors;
-pub(crate) mod events;
 pub(crate) mod group_metrics;
 pub(crate) mod lag;
 pub(crate) mod lifecycle;

@@ -297,11 +297,6 @@ async fn responses_match_schemas() {
         let url = path.replace("{i}", "0").replace("{asset}", "console.js").replace(['{', '}'], "");
         contract.check(id, &api.send(api.request(method, &format!("{url}?nonsense=1"))).await);
     }
-    let events = api.request(Method::GET, "/coord/v1/monitoring/events").send().await.unwrap();
-    let documented = contract.documented("events", events.status());
-    let media_type = events.headers()["content-type"].to_str().unwrap().split(';').next().unwrap();
-    assert!(documented["content"][media_type].is_object(), "{media_type}: {documented}");
-    drop(events);
     let audit = contract.check_as("audit", 200, &api.get("/coord/v1/monitoring/audit?limit=1000").await);
     for outcome in ["DONE", "PLANNED", "REFUSED"] {
         assert!(audit.to_string().contains(&format!("\"outcome\":\"{outcome}\"")), "{outcome}");
@@ -401,12 +396,7 @@ async fn documents_parameter_types_and_bounds() {
             }
         }
     }
-    for expected in [
-        "header If-None-Match \"string\"",
-        "header Last-Event-ID \"string\"",
-        "query limit \"integer\"",
-        "path i \"integer\"",
-    ] {
+    for expected in ["header If-None-Match \"string\"", "query limit \"integer\"", "path i \"integer\""] {
         assert!(found.contains(expected), "{expected}: {found:?}");
     }
 }

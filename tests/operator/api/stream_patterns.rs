@@ -159,24 +159,6 @@ async fn pages_audit_log_of_own_streams() {
 }
 
 #[tokio::test]
-async fn omits_replayed_and_live_events_of_other_streams() {
-    let fixture = Fixture::new(&[("secret", "g"), ("orders", "g")]).await;
-    let request = fixture.daemon.api().request(Method::GET, "/coord/v1/monitoring/events?lastEventId=0-0");
-    let mut events = request.basic_auth("shop", Some("pw")).send().await.unwrap();
-    let mut text = String::new();
-    let mut read_until = async |expected: &str| {
-        while !text.contains(expected) {
-            text += &String::from_utf8_lossy(&events.chunk().await.unwrap().unwrap());
-        }
-        assert!(!text.contains("secret"), "{text}");
-    };
-    read_until("\"orders\"").await;
-    fixture.join("root", "secret").await;
-    fixture.create("root", "orders2", "g").await.success();
-    read_until("\"orders2\"").await;
-}
-
-#[tokio::test]
 async fn colliding_names_give_no_access_to_other_streams() {
     let fixture = Fixture::new(&[("a:b", "c"), ("x", "y:z")]).await;
     // The keys are reserved for `a:b`, whether or not its group exists.

@@ -3,7 +3,7 @@
 use std::fs;
 
 use reqwest::{Method, StatusCode};
-use rsc_testkit::{Api, DEADLINE, Daemon};
+use rsc_testkit::{Api, Daemon};
 use serde_json::json;
 
 const GROUPS: &str = "/coord/v1/monitoring/groups";
@@ -30,12 +30,11 @@ async fn changed_users_lose_their_access_and_others_keep_it() {
     let names = ["kept", "removed", "rotated", "demoted"];
     let daemon = Daemon::memory().secure(&names.map(|name| user(name, "old", "READ")).concat()).start();
     let api = daemon.api();
-    let mut sessions = Vec::new();
+    let mut tokens = Vec::new();
     for name in names {
         let token = log_in(&api, name).await;
-        let request = api.request(Method::GET, "/coord/v1/monitoring/events").bearer_auth(&token);
-        let events = request.send().await.unwrap().error_for_status().unwrap();
-        sessions.push((token, events));
+        assert_eq!(status_with_token(&api, &token).await, StatusCode::OK, "{name}");
+        tokens.push(token);
     }
 
     // Kubernetes replaces a symbolic link.
@@ -53,20 +52,15 @@ async fn changed_users_lose_their_access_and_others_keep_it() {
     let log = daemon.wait_for_log("reloaded").await;
     assert!(!log.contains("need a restart"), "{log}");
 
-    let (kept_token, mut kept_events) = sessions.remove(0);
+    let kept_token = tokens.remove(0);
     let refusals = [StatusCode::UNAUTHORIZED, StatusCode::UNAUTHORIZED, StatusCode::FORBIDDEN];
-    for ((name, (token, events)), refusal) in names[1..].iter().zip(sessions).zip(refusals) {
+    for ((name, token), refusal) in names[1..].iter().zip(tokens).zip(refusals) {
         assert_eq!(status_with_token(&api, &token).await, refusal, "{name}");
         assert_eq!(status_with_password(&daemon, name, "old").await, refusal, "{name}");
-        tokio::time::timeout(DEADLINE, events.text()).await.unwrap().unwrap();
     }
     assert_eq!(status_with_password(&daemon, "rotated", "new").await, StatusCode::OK);
     assert_eq!(status_with_token(&api, &kept_token).await, StatusCode::OK);
     daemon.api().with_basic_auth("added", "new").create_stream("orders", 1).await;
-    let mut received = String::new();
-    while !received.contains("orders") {
-        received.push_str(&String::from_utf8_lossy(&kept_events.chunk().await.unwrap().unwrap()));
-    }
 }
 
 #[tokio::test]

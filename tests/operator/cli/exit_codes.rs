@@ -29,7 +29,7 @@ async fn maps_failures_to_exit_codes() {
         (vec!["create", "orders"], 4, "to add a group, run rsc create orders GROUP"),
         (vec!["create", "orders", "g"], 4, "GROUP_ALREADY_EXISTS"),
         (vec!["groups", "--coordinator", UNREACHABLE], 5, "no coordinator is available"),
-        (vec!["events", "--follow", "--coordinator", UNREACHABLE], 5, "coordinators that cannot reach Redis"),
+        (vec!["events", "--coordinator", UNREACHABLE], 5, "coordinators that cannot reach Redis"),
     ] {
         let run = cli.run(&arguments).await;
         assert_eq!(run.code, code, "{arguments:?} {run:?}");
@@ -80,8 +80,7 @@ async fn broken_pipe_exits_successfully() {
     let daemon = Daemon::memory().long_lease().start();
     let cli = Cli::for_daemon(&daemon);
     let rsc = env!("CARGO_BIN_EXE_rsc");
-    let script =
-        format!("set -o pipefail; {rsc} groups | true; {rsc} events -f --after 0-0 --count 1 | true");
+    let script = format!("set -o pipefail; {rsc} groups | true");
     Stream::create(&daemon.api(), "orders", 2, &["g"]).await;
     let mut command = cli.command(&["bash", "-c", &script], &[]);
     let status = tokio::task::spawn_blocking(move || command.status()).await.unwrap().unwrap();
@@ -160,7 +159,6 @@ async fn every_kind_of_request_detects_another_server() {
         "health",
         "health --live",
         "login --user ops",
-        "events --follow",
         "describe orders g --output json",
         "pause orders g --output json",
         "create orders --output json",

@@ -53,12 +53,10 @@ async fn rejected_token_suggests_login() {
     let file = std::fs::read_dir(cli.sessions_dir()).unwrap().next().unwrap().unwrap().path();
     let kept = std::fs::read_to_string(&file).unwrap();
     std::fs::write(&file, kept.replace("\"accessToken\": \"", "\"accessToken\": \"x")).unwrap();
-    for arguments in [&["groups"][..], &["events", "--follow"]] {
-        let rejected = cli.run(arguments).await;
-        assert_eq!(rejected.code, 1, "{rejected:?}");
-        for part in ["UNAUTHORIZED", "\"eye\"", "valid until 20", "rsc login --coordinator http://127"] {
-            assert!(rejected.stderr.contains(part), "{part}: {rejected:?}");
-        }
+    let rejected = cli.run(&["groups"]).await;
+    assert_eq!(rejected.code, 1, "{rejected:?}");
+    for part in ["UNAUTHORIZED", "\"eye\"", "valid until 20", "rsc login --coordinator http://127"] {
+        assert!(rejected.stderr.contains(part), "{part}: {rejected:?}");
     }
     let given = cli.run(&["groups", "--token", "abc"]).await;
     assert!(given.code == 1 && given.stderr.contains("--token or RSC_TOKEN"), "{given:?}");
@@ -97,43 +95,4 @@ async fn reports_login_errors() {
     assert!(run.code == 2 && run.stderr.contains("password is missing"), "{run:?}");
     let run = Cli::for_urls(&["http://127.0.0.1:9"]).run_with_stdin(&["login"], "a\nb\n").await;
     assert_eq!(run.code, 5, "{run:?}");
-}
-
-#[tokio::test]
-async fn dry_run_requires_write_permission() {
-    let daemon = Daemon::with_own_redis().secure(USERS).start();
-    let operator = Cli::for_daemon(&daemon).env("RSC_PASSWORD", "pw ops");
-    operator.run(&["create", "orders", "g", "--user", "ops"]).await.expect_success();
-    let reader = Cli::for_daemon(&daemon).env("RSC_PASSWORD", "pw-eye");
-    let mut rejected = Vec::new();
-    for arguments in [
-        &["create", "other"][..],
-        &["delete", "orders", "g", "--force", "--reason", "r"],
-        &["evict", "orders", "g", "m", "--reason", "r"],
-        &["rollback", "orders", "g", "x", "--reason", "r"],
-        &["scale", "orders", "2", "--reason", "r"],
-    ] {
-        let command = [arguments, &["--user", "eye"]].concat();
-        let done = reader.run(&command).await;
-        let forbidden = "FORBIDDEN: user \"eye\" has READ, but this operation requires one of ADMIN, WRITE";
-        assert!(done.code == 1 && done.stderr.contains(forbidden), "{arguments:?} {done:?}");
-        rejected.push((command, done));
-    }
-    for (command, done) in rejected {
-        let planned = reader.run(&[&command[..], &["--dry-run"]].concat()).await;
-        assert_eq!((planned.code, planned.stderr), (done.code, done.stderr), "{command:?}");
-    }
-    // Every rejected attempt is audited.
-    let trail = reader.run(&["audit", "--user", "eye", "--output", "json"]).await.expect_success().json();
-    let entries = trail["entries"].as_array().unwrap().iter().map(|row| &row["entry"]);
-    let rejected = entries.filter(|entry| entry["outcome"] == "REFUSED" && entry["dryRun"] != true);
-    let mut tried: Vec<&str> = rejected.map(|entry| entry["action"].as_str().unwrap()).collect();
-    tried.sort_unstable();
-    // The dry runs repeat the actions, unless the limit on audited denials drops them.
-    tried.dedup();
-    assert_eq!(
-        tried,
-        ["create_stream", "delete_group", "evict_member", "roll_back", "scale_stream"],
-        "{trail}"
-    );
 }

@@ -8,7 +8,6 @@ pub(crate) mod create;
 pub(crate) mod describe;
 mod dev;
 mod distant_redis;
-mod events;
 pub(crate) mod exit_codes;
 pub(crate) mod health;
 pub(crate) mod init;

@@ -159,7 +159,7 @@ async fn escapes_client_supplied_names() {
         &["describe", "orders", "g", "--shard", "0"],
         &["describe", "orders", "g", "--member", "m\u{202e}\u{200b}1"],
         &["describe", "orders", "g", "--member", EVIL],
-        &["events", "--follow", "--after", "0-0", "--count", "2"],
+        &["events"],
         &evict,
         &["describe", EVIL, EVIL],
     ] {

@@ -9,7 +9,6 @@ use rsc_actors::storage::retained::{self, RetainedShards};
 use rsc_actors::{ActorStatus, unhealthy_response, version_poll_interval};
 use rsc_group_core::{Group, ShardSet};
 use rsc_protocol::admin::GroupResponse;
-use rsc_protocol::monitoring::{EntryId, HistoryEntry};
 use rsc_protocol::{GroupKey, Timestamp};
 use rsc_store::{ReadResult, StoreError};
 use tokio::time::Instant;
@@ -153,36 +152,6 @@ impl Queries {
             Presence::Unhealthy(error) => Ok(ListedGroup::damaged(group.clone(), error)),
             Presence::Absent(_) => Err(CoordinatorError::not_found(group)),
         }
-    }
-
-    /// Returns when a group was deleted, or `None` if it has no tombstone.
-    ///
-    /// # Errors
-    /// `REDIS_UNAVAILABLE`.
-    pub async fn deleted_at(&self, group: &GroupKey) -> Result<Option<Timestamp>> {
-        let store_error = |error: StoreError| {
-            CoordinatorError::store_logged(&error, "read a tombstone", &group.to_string())
-        };
-        Ok(match self.storage.store.read(group).await.map_err(store_error)? {
-            ReadResult::Missing { tombstone, .. } => tombstone
-                .filter(|tombstone| tombstone.belongs_to(group))
-                .map(|tombstone| tombstone.deleted_at),
-            ReadResult::Metadata { .. } | ReadResult::WrongType { .. } => None,
-        })
-    }
-
-    /// Returns up to `limit` history entries after the given ID for each group, oldest first.
-    ///
-    /// # Errors
-    /// `REDIS_UNAVAILABLE`.
-    pub async fn history_since(
-        &self,
-        groups: &[(GroupKey, EntryId)],
-        limit: usize,
-    ) -> Result<Vec<Vec<HistoryEntry>>> {
-        let store_error = |error: StoreError| CoordinatorError::store_logged(&error, "read histories", "");
-        let histories = self.storage.store.history_after(groups, limit).await.map_err(store_error)?;
-        Ok(histories.iter().map(|entries| entries.iter().map(views::history_entry).collect()).collect())
     }
 
     /// Returns the status of the group's actor in this process.

@@ -1,6 +1,5 @@
 //! Lists groups.
 
-use std::collections::BTreeMap;
 use std::pin::pin;
 use std::time::Duration;
 
@@ -88,29 +87,6 @@ impl Queries {
             last = Some(entry);
         }
         Ok(GroupList { next: next.map(|entry| entry.cursor()), ..to_list(rows) })
-    }
-
-    /// Updates `known`, a map from index entry to group, to match the group index.
-    ///
-    /// Reads metadata only for new entries whose group name is ambiguous.
-    ///
-    /// # Errors
-    /// `REDIS_UNAVAILABLE`.
-    pub async fn refresh_names(&self, known: &mut BTreeMap<String, GroupKey>) -> Result<()> {
-        let failed = |error| store_error(&self.storage, error);
-        let index = self.catalog.index.read(Duration::ZERO).await.map_err(failed)?;
-        let mut names = BTreeMap::new();
-        for entry in &index.entries {
-            let Some(key) = &entry.key else { continue };
-            let group = match (known.get(key), entry.candidates.as_slice()) {
-                (Some(group), _) | (None, [group]) => Some(group.clone()),
-                // A name contains a colon, so only the metadata identifies the group.
-                (None, _) => lookup(self, entry).await.map_err(failed)?.owner().cloned(),
-            };
-            names.extend(group.map(|group| (key.clone(), group)));
-        }
-        *known = names;
-        Ok(())
     }
 }
 

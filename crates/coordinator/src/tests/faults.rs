@@ -365,9 +365,6 @@ macro_rules! intercepted {
 intercepted! {
     GroupHistory, inner,
     fn history(group: &GroupKey, before: Option<EntryId>, limit: usize) -> Result<HistoryPage, StoreError>;
-    fn history_after(
-        groups: &[(GroupKey, EntryId)], limit: usize
-    ) -> Result<Vec<Vec<(EntryId, String)>>, StoreError>;
 }
 
 intercepted! {

@@ -190,13 +190,6 @@ pub trait GroupHistory: Send + Sync + 'static {
         before: Option<EntryId>,
         limit: usize,
     ) -> Result<HistoryPage, StoreError>;
-
-    /// Returns up to `limit` history entries after the given ID for each group, oldest first.
-    async fn history_after(
-        &self,
-        groups: &[(GroupKey, EntryId)],
-        limit: usize,
-    ) -> Result<Vec<Vec<(EntryId, String)>>, StoreError>;
 }
 
 /// The mutex, the settings and the manifest of each stream.

@@ -26,20 +26,4 @@ impl GroupHistory for MemoryStore {
         let page = below.by_ref().take(limit).cloned().collect();
         Ok(HistoryPage { entries: page, more: below.next().is_some() })
     }
-
-    async fn history_after(
-        &self,
-        groups: &[(GroupKey, EntryId)],
-        limit: usize,
-    ) -> Result<Vec<Vec<(EntryId, String)>>, StoreError> {
-        let mut result = Vec::with_capacity(groups.len());
-        for (group, after) in groups {
-            let mut entries = self.history(group, None, usize::MAX).await?.entries;
-            entries.reverse();
-            entries.retain(|(id, _)| id > after);
-            entries.truncate(limit);
-            result.push(entries);
-        }
-        Ok(result)
-    }
 }

@@ -167,45 +167,6 @@ impl GroupHistory for RedisStore {
     ) -> Result<HistoryPage, StoreError> {
         self.entries(&self.keys.history(group), "a history", before, limit).await
     }
-
-    async fn history_after(
-        &self,
-        groups: &[(GroupKey, EntryId)],
-        limit: usize,
-    ) -> Result<Vec<Vec<(EntryId, String)>>, StoreError> {
-        let mut entries = Vec::with_capacity(groups.len());
-        for batch in groups.chunks(BATCH_SIZE) {
-            let commands: Vec<_> = batch
-                .iter()
-                .map(|(group, after)| {
-                    let key = self.keys.history(group);
-                    let from = after.next().unwrap_or(EntryId::MAX).to_string();
-                    let command =
-                        redis::cmd("XRANGE").arg(&key).arg(from).arg("+").arg("COUNT").arg(limit).to_owned();
-                    (key, command)
-                })
-                .collect();
-            for ((group, after), reply) in
-                batch.iter().zip(self.monitoring_pipeline("history_after", &commands).await?)
-            {
-                entries.push(match reply {
-                    Ok(reply) => {
-                        let oldest = list(reply)?.into_iter();
-                        let mut texts = entry_texts(oldest.map(parse_message).collect::<Result<_, _>>()?);
-                        // The range includes `after` if no ID can follow it.
-                        texts.retain(|(id, _)| id > after);
-                        texts
-                    }
-                    // The group's health check reports the wrong type.
-                    Err(server_error) if server_error.code == "WRONGTYPE" => Vec::new(),
-                    Err(server_error) => {
-                        return Err(server_error.with_key(&self.keys.history(group)).into_error());
-                    }
-                });
-            }
-        }
-        Ok(entries)
-    }
 }
 
 impl RedisStore {

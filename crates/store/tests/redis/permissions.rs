@@ -196,18 +196,6 @@ async fn reloads_stale_cache_with_documented_permissions() {
 }
 
 #[tokio::test]
-async fn follows_history_with_documented_permissions() {
-    let server = RedisServer::start();
-    let store = restricted_store(&server);
-    for id in ["1-0", "2-0", "3-0", "4-0"] {
-        server.exec(&["XADD", HISTORY, id, "entry", id]);
-    }
-    let entries = store.history_after(&[(group("orders"), "1-0".parse().unwrap())], 2).await.unwrap();
-    let texts: Vec<&str> = entries[0].iter().map(|(_, text)| text.as_str()).collect();
-    assert_eq!(texts, ["2-0", "3-0"]);
-}
-
-#[tokio::test]
 async fn documented_permissions_are_sufficient() {
     let server = RedisServer::start();
     let store = restricted_store(&server);

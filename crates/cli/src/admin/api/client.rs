@@ -4,13 +4,12 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use percent_encoding::percent_decode_str;
-use reqwest::header::{ACCEPT, CONTENT_TYPE, DATE};
 use reqwest::{Method, RequestBuilder, Response, StatusCode};
-use rsc_client::http::{Decoded, NoSuccess, Probe, TransportError, client_builder, decode, parse_base_url};
+use rsc_client::http::{Decoded, Probe, TransportError, client_builder, decode, parse_base_url};
 use rsc_process::connection::CoordinatorArguments;
+use rsc_protocol::ErrorCode;
 use rsc_protocol::auth::{LoginRequest, LoginResponse, SessionResponse};
 use rsc_protocol::instance::{GroupList, Health};
-use rsc_protocol::{ErrorCode, Timestamp};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use url::Url;
@@ -28,7 +27,6 @@ const READ_TIMEOUT: Duration = Duration::from_secs(10);
 const MUTATION_TIMEOUT: Duration = Duration::from_secs(120);
 /// Allows for slow password hashing.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(20);
-const EVENT_STREAM: &str = "text/event-stream";
 /// Must exceed the 2 s that `/readyz` waits for the store.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Short enough for a container's health check, which does not depend on the report.
@@ -82,13 +80,6 @@ enum Failure {
 enum Repeat {
     Safe,
     Unsafe,
-}
-
-/// The result of [`Client::subscribe`].
-pub(crate) enum Subscription {
-    Open(Box<EventStream>),
-    /// This coordinator is unavailable for the given reason. Another may be tried.
-    Unavailable(String),
 }
 
 impl Client {
@@ -259,34 +250,6 @@ impl Client {
             Err(failure) => Err(to_error(failure)),
         }
     }
-
-    /// Opens an event stream. Consecutive values of `attempt` go through the coordinators in turn.
-    pub(crate) async fn subscribe(
-        &self,
-        attempt: usize,
-        query: &[(&str, String)],
-        last_event_id: Option<&str>,
-    ) -> CommandResult<Subscription> {
-        let coordinator = &self.coordinators[attempt % self.coordinators.len()];
-        let url = api_url(&coordinator.url, &["monitoring", "events"], query)?;
-        let mut request = coordinator.authorize(self.http.get(url)).header(ACCEPT, EVENT_STREAM);
-        if let Some(id) = last_event_id {
-            request = request.header("last-event-id", id);
-        }
-        let Ok(opened) = tokio::time::timeout(READ_TIMEOUT, coordinator.open_events(request)).await else {
-            return Ok(Subscription::Unavailable(format!("{}: timed out", coordinator.address())));
-        };
-        match opened {
-            Ok(events) => Ok(Subscription::Open(Box::new(events))),
-            Err(Failure::Unavailable(reason) | Failure::OutcomeUnknown(reason)) => {
-                Ok(Subscription::Unavailable(reason))
-            }
-            Err(Failure::Rejected(error)) if error.exit == Exit::Unreachable => {
-                Ok(Subscription::Unavailable(error.message))
-            }
-            Err(Failure::Rejected(error)) => Err(coordinator.with_login_hint(error)),
-        }
-    }
 }
 
 impl Coordinator {
@@ -314,23 +277,6 @@ impl Coordinator {
     /// Sends a request whose response is one JSON document.
     async fn call<T: DeserializeOwned>(&self, request: RequestBuilder) -> Result<ResponseBody<T>, Failure> {
         let response = request.send().await.map_err(|error| self.transport_failure(error))?;
-        self.read(response).await
-    }
-
-    /// Sends a request whose response is a stream of events.
-    async fn open_events(&self, request: RequestBuilder) -> Result<EventStream, Failure> {
-        let response = request.send().await.map_err(|error| self.transport_failure(error))?;
-        let content_type = response.headers().get(CONTENT_TYPE);
-        let has_events =
-            content_type.is_some_and(|value| value.as_bytes().starts_with(EVENT_STREAM.as_bytes()));
-        if response.status().is_success() && has_events {
-            return Ok(EventStream { address: self.address(), date: date(&response), response });
-        }
-        let Err(failure) = self.read::<NoSuccess>(response).await;
-        Err(failure)
-    }
-
-    async fn read<T: DeserializeOwned>(&self, response: Response) -> Result<ResponseBody<T>, Failure> {
         let status = response.status();
         match decode(response).await.map_err(|error| self.transport_failure(error))? {
             Decoded::Success { body, text } => Ok(ResponseBody { value: body, text }),
@@ -383,14 +329,6 @@ impl Coordinator {
         };
         error.with_hint(&hint)
     }
-}
-
-/// An open server-sent event stream.
-pub(crate) struct EventStream {
-    pub(crate) address: String,
-    pub(crate) response: Response,
-    /// The coordinator's time when the stream was opened.
-    pub(crate) date: Option<Timestamp>,
 }
 
 fn http_client(urls: &[Url], arguments: &CoordinatorArguments) -> CommandResult<reqwest::Client> {
@@ -469,13 +407,7 @@ fn explicit_credentials(arguments: &ServerArguments) -> CommandResult<Option<Cre
     Ok(Some(Credentials::Token(token.to_owned())))
 }
 
-fn date(response: &Response) -> Option<Timestamp> {
-    let text = response.headers().get(DATE)?.to_str().ok()?;
-    let date = jiff::fmt::rfc2822::parse(text).ok()?;
-    Some(Timestamp::from_millis(date.timestamp().as_millisecond()))
-}
-
-pub(crate) fn all_unavailable(unavailable: &[String]) -> CommandError {
+fn all_unavailable(unavailable: &[String]) -> CommandError {
     let message = format!("no coordinator is available: {}", unavailable.join("; "));
     CommandError::new(Exit::Unreachable, message).with_hint(UNREACHABLE_HINT)
 }

@@ -10,9 +10,6 @@ use super::format::{escaped, state_name};
 
 /// Returns an escaped description of each transition in `entry`.
 pub(crate) fn describe_entry(entry: &Value) -> Vec<String> {
-    if entry["deleted"] == true {
-        return vec!["the group was deleted".to_owned()];
-    }
     match entry["transitions"].as_array() {
         Some(transitions) => {
             let omitted = entry["omittedTransitions"].as_u64().map(|count| format!("and {count} more"));
@@ -177,7 +174,6 @@ mod tests {
                 "{\"type\":\"NEW_WORD\",\"x\":1}",
             ]
         );
-        assert_eq!(describe_entry(&json!({"deleted": true})), ["the group was deleted"]);
         assert_eq!(describe_entry(&json!("scrawl")), ["\"scrawl\""]);
     }
 

@@ -1,7 +1,5 @@
 //! `rsc events`.
 
-mod follow;
-
 use std::cmp::Reverse;
 
 use clap::Args;
@@ -22,12 +20,9 @@ use crate::admin::output::transitions::describe_entry;
 const MAX_GROUPS: usize = 1_000;
 const CONCURRENT_REQUESTS: usize = 2;
 
-/// Show the latest events of groups, or follow new ones.
+/// Show the latest events of groups.
 ///
 /// Events are printed oldest first. With --output json, they are one document, newest first.
-///
-/// With --follow, a lost connection resumes at the next coordinator without losing events, and
-/// --output json prints one object per line.
 #[derive(Args, Clone, Debug)]
 pub struct EventsArguments {
     /// Only groups of this stream, or STREAM/GROUP
@@ -38,15 +33,6 @@ pub struct EventsArguments {
     group: Option<String>,
     #[command(flatten)]
     page: PageArguments,
-    /// Print new events as they happen
-    #[arg(long, short = 'f', conflicts_with_all = ["limit", "before"])]
-    follow: bool,
-    /// With --follow, start after this event [default: now]
-    #[arg(long, value_name = "ID", requires = "follow")]
-    after: Option<String>,
-    /// With --follow, exit after this many events
-    #[arg(long, value_name = "N", requires = "follow", value_parser = clap::value_parser!(u64).range(1..))]
-    count: Option<u64>,
     #[command(flatten)]
     pub(crate) common: CommonArguments,
 }
@@ -95,9 +81,6 @@ impl Page {
 }
 
 pub(crate) async fn events(client: &Client, screen: &Screen, arguments: &EventsArguments) -> CommandResult {
-    if arguments.follow {
-        return follow::follow(client, screen, arguments).await;
-    }
     let page = fetch_page(client, arguments).await?;
     if screen.is_json() {
         let document = json!({
@@ -113,7 +96,7 @@ pub(crate) async fn events(client: &Client, screen: &Screen, arguments: &EventsA
     }
     for event in page.events.iter().rev() {
         let name = format!("{}/{}", event.stream_prefix, event.consumer_group);
-        print_entry(screen, &name, &event.id.to_string(), &event.entry)?;
+        print_entry(screen, &name, event.id, &event.entry)?;
     }
     page.next().map_or(Ok(()), |next| screen.print(&format!("older events: --before {next}")))
 }
@@ -156,13 +139,13 @@ async fn selected_groups(
     if groups.len() > MAX_GROUPS {
         let message =
             format!("cannot merge the events of {} groups: the limit is {MAX_GROUPS}", groups.len());
-        return Err(CommandError::usage(message).with_hint("name a stream or a group, or use --follow"));
+        return Err(CommandError::usage(message).with_hint("name a stream or a group"));
     }
     Ok(groups)
 }
 
 /// Prints an event of the group `name` as one line.
-fn print_entry(screen: &Screen, name: &str, id: &str, entry: &Value) -> CommandResult {
+fn print_entry(screen: &Screen, name: &str, id: EntryId, entry: &Value) -> CommandResult {
     let state = entry["state"].as_str().map(|state| format!(" {state}")).unwrap_or_default();
     let head = escaped(&format!("{} {name}{state}", time(entry, id)));
     let transitions = describe_entry(entry);
@@ -174,10 +157,10 @@ fn print_entry(screen: &Screen, name: &str, id: &str, entry: &Value) -> CommandR
 }
 
 /// Returns the event's timestamp, falling back to the time in its id.
-fn time(data: &Value, id: &str) -> String {
+fn time(data: &Value, id: EntryId) -> String {
     if let Some(at) = data["at"].as_str() {
         return at.to_owned();
     }
-    let millis = id.parse::<EntryId>().ok().and_then(|id| i64::try_from(id.milliseconds).ok());
-    millis.map_or_else(|| id.to_owned(), |millis| rsc_protocol::Timestamp::from_millis(millis).to_string())
+    let millis = i64::try_from(id.milliseconds).ok();
+    millis.map_or_else(|| id.to_string(), |millis| rsc_protocol::Timestamp::from_millis(millis).to_string())
 }
