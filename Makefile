@@ -94,7 +94,7 @@ FUZZ ?= 3400000
 fuzz: ## Fuzz metadata and HTTP requests with libFuzzer (FUZZ inputs per test)
 	scripts/fuzz $(FUZZ)
 
-bench: redis ## Measure message throughput and heartbeat cost (BENCH_SECONDS, BENCH_PROFILE, BASELINE)
+bench: redis ## Measure message throughput and heartbeat cost (BENCH_SECONDS, BENCH_PROFILE, BASELINE=COMMIT)
 	scripts/bench
 
 compare: redis ## Run one application on rsc, groupmq and FastStream (BENCH_PROFILE, BUILD, ARGS='--rounds 1')

@@ -3,11 +3,8 @@
 //! Both read the same messages and only count them. The coordinator has its own Redis, so that the
 //! measured servers see nothing but messages.
 
-pub(crate) mod bulk;
 pub(crate) mod drain;
-pub(crate) mod idle_neighbor;
 mod publishing;
-pub(crate) mod replicas;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
