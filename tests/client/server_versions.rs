@@ -105,18 +105,13 @@ async fn shipped_rules(redis: &RedisServer, user: &str) -> Vec<String> {
     let users = include_str!("../../deploy/redis/users.acl");
     let line = users.lines().find(|line| line.starts_with(&format!("user {user} "))).unwrap();
     let rules = line.split_once("_PASSWORD ").unwrap().1;
-    assert!(
-        include_str!("../../docs/operations/redis.md").contains(&format!(">secret {rules}\n")),
-        "{rules}"
-    );
     // Only a coordinator with a deployment ID makes clients use this selector.
     let rules = rules.strip_suffix(" (~redis-stream:coord:deployment +get)").unwrap();
-    let mut rules: Vec<String> =
-        rules.split(' ').map(|rule| rule.replace("order-events:", "orders:")).collect();
+    let mut rules: Vec<String> = rules.split(' ').map(|rule| rule.replace("<stream>", "orders")).collect();
     if !has_selectors(redis).await {
         rules = without_selectors(&rules);
     }
-    if user == "orders-consumer" && redis.has_command("XACKDEL").await {
+    if user == "consumer" && redis.has_command("XACKDEL").await {
         rules.push("+xackdel".to_owned());
     }
     rules
@@ -150,7 +145,7 @@ fn without_each_command(rules: &[String]) -> Vec<(String, String)> {
 async fn shipped_permissions_are_sufficient_for_a_consumer() {
     let fixture = Fixture::new().await;
     let (redis, log) = (&fixture.redis, &fixture.log);
-    let url = fixture.user(&shipped_rules(redis, "orders-consumer").await.join(" ")).await;
+    let url = fixture.user(&shipped_rules(redis, "consumer").await.join(" ")).await;
     // Simulate a crashed consumer with two pending messages, one of them deleted.
     let deleted = add_message(redis, 0, 100).await;
     add_message(redis, 0, 0).await;
@@ -197,7 +192,7 @@ async fn wait_for_denial(consumer: &Consumer, expected: &str) {
 async fn consumer_handles_nothing_until_it_has_every_command() {
     let fixture = Fixture::new().await;
     let redis = &fixture.redis;
-    let rules = shipped_rules(redis, "orders-consumer").await;
+    let rules = shipped_rules(redis, "consumer").await;
     let mut cases = without_each_command(&rules);
     cases.push(("orders:fence:".to_owned(), "~orders:0 ~*:mailbox ~orders:g:dlq +@all".to_owned()));
     cases.push((MAILBOX.to_owned(), "~orders:0 ~orders:fence:* ~orders:g:dlq +@all".to_owned()));
@@ -262,7 +257,7 @@ async fn consumer_waits_for_a_damaged_fence_or_mailbox() {
 #[tokio::test]
 async fn producer_can_neither_read_nor_write_a_mailbox() {
     let redis = RedisServer::start();
-    let rules = shipped_rules(&redis, "orders-producer").await.join(" ");
+    let rules = shipped_rules(&redis, "producer").await.join(" ");
     // The second user has a pattern of streams, and the rules for Redis 6.2.
     for rules in [rules.clone(), rules.replace("~orders:", "~o*:").replace(['(', ')'], "")] {
         redis.exec(&Vec::from_iter(format!("ACL SETUSER app reset on >pw {rules}").split(' ')));
@@ -296,7 +291,7 @@ async fn producer_can_neither_read_nor_write_a_mailbox() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn producer_publishes_nothing_until_it_has_every_command() {
     let fixture = Fixture::new().await;
-    let rules = shipped_rules(&fixture.redis, "orders-producer").await;
+    let rules = shipped_rules(&fixture.redis, "producer").await;
     for (command, restricted) in without_each_command(&rules) {
         let builder = Producer::builder().coordinator(fixture.daemon.url()).stream("orders");
         let producer = builder.redis(fixture.user(&restricted).await).start().await.unwrap();

@@ -7,15 +7,15 @@ use super::rights::Rights;
 
 const SHIPPED_USERS: &str = include_str!("../../../deploy/redis/users.acl");
 /// Stands for a stream in the key patterns of [`SHIPPED_USERS`].
-const EXAMPLE_STREAM: &str = "order-events:";
+const STREAM_PLACEHOLDER: &str = "<stream>";
 /// Stands for a consumer group in those patterns.
-const EXAMPLE_GROUP: &str = "billing";
+const GROUP_PLACEHOLDER: &str = "<group>";
 
 /// The permissions of one or more shipped users.
 pub(super) struct Permissions {
     /// Each item is a rule or a whole selector.
     rules: Vec<&'static str>,
-    /// Replaces [`EXAMPLE_GROUP`], if the rules name it.
+    /// Replaces [`GROUP_PLACEHOLDER`], if the rules name it.
     group: Option<String>,
 }
 
@@ -30,10 +30,10 @@ impl Permissions {
 
     pub(super) fn application(rights: &Rights) -> anyhow::Result<Self> {
         match rights {
-            Rights::Full => Self::of(&["orders-consumer", "orders-producer"]),
-            Rights::PublishOnly => Self::of(&["orders-producer"]),
+            Rights::Full => Self::of(&["consumer", "producer"]),
+            Rights::PublishOnly => Self::of(&["producer"]),
             Rights::ConsumeAs(group) => {
-                Ok(Permissions { group: Some(group.clone()), ..Self::of(&["billing-consumer"])? })
+                Ok(Permissions { group: Some(group.clone()), ..Self::of(&["group-consumer"])? })
             }
         }
     }
@@ -63,7 +63,7 @@ impl Permissions {
             rules.push(format!("+select|{database}"));
         }
         for rule in &self.rules {
-            if rule.contains(EXAMPLE_STREAM) {
+            if rule.contains(STREAM_PLACEHOLDER) {
                 rules.extend(streams.iter().map(|stream| self.apply_to_stream(rule, stream)));
             } else {
                 rules.push((*rule).to_owned());
@@ -76,7 +76,7 @@ impl Permissions {
     pub(super) fn missing_rules(&self, streams: &[String], current_rules: &str) -> Vec<String> {
         // Redis reorders and merges commands when it lists a user, but keeps the key patterns.
         let current: Vec<&str> = key_patterns(current_rules).collect();
-        let per_stream = self.rules.iter().filter(|rule| rule.contains(EXAMPLE_STREAM));
+        let per_stream = self.rules.iter().filter(|rule| rule.contains(STREAM_PLACEHOLDER));
         per_stream
             .flat_map(|rule| streams.iter().map(|stream| self.apply_to_stream(rule, stream)))
             .filter(|rule| key_patterns(rule).any(|pattern| !current.contains(&pattern)))
@@ -84,10 +84,11 @@ impl Permissions {
     }
 
     fn apply_to_stream(&self, rule: &str, stream: &str) -> String {
-        // Neither replacement may see the other's result, because a name can contain an example's.
-        let group = self.group.as_deref().unwrap_or(EXAMPLE_GROUP);
-        let parts = rule.split(EXAMPLE_STREAM).map(|part| part.replace(EXAMPLE_GROUP, group));
-        Vec::from_iter(parts).join(&format!("{stream}:"))
+        let rule = rule.replace(STREAM_PLACEHOLDER, stream);
+        match &self.group {
+            Some(group) => rule.replace(GROUP_PLACEHOLDER, group),
+            None => rule,
+        }
     }
 }
 
@@ -135,10 +136,8 @@ mod tests {
     use super::*;
 
     fn example() -> Permissions {
-        let rules = split_rules(
-            "%R~order-events:* +xread (+xadd ~order-events:*:dlq ~order-events:x:{order-events:*})",
-        )
-        .collect();
+        let rules =
+            split_rules("%R~<stream>:* +xread (+xadd ~<stream>:*:dlq ~<stream>:x:{<stream>:*})").collect();
         Permissions { rules, group: None }
     }
 

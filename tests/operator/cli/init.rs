@@ -143,10 +143,9 @@ fn every_replica_gets_a_new_application() {
     let urls = "redis://127.0.0.1:1,redis://127.0.0.1:2,redis://127.0.0.1:3";
     let redis = format!("--redis-mode sentinel --sentinel-master main --redis-url {urls}");
     let deployment = Deployment::new(&format!("--coordinator https://localhost {redis}"));
-    // Each name is the other's placeholder in users.acl.
-    deployment.init(0, "--stream billing --consume-as order-events");
+    deployment.init(0, "--stream mail --consume-as billing");
     for name in ["redis-1.conf", "redis-2.conf", "redis-3.conf"] {
-        assert!(deployment.files()[name].contains("(~billing:order-events:dlq +xadd)"), "{name}");
+        assert!(deployment.files()[name].contains("(~mail:billing:dlq +xadd)"), "{name}");
     }
 }
 

@@ -23,13 +23,13 @@ const NOT_EXERCISED: [&str; 4] = ["eval", "cluster|slots", "asking", "wait"];
 fn permissions(user: &str) -> String {
     let text = read("deploy/redis/users.acl");
     let line = text.lines().find_map(|line| line.strip_prefix(&format!("user {user} off >"))).unwrap();
-    line.split_once(' ').unwrap().1.replace("order-events:", "orders:")
+    line.split_once(' ').unwrap().1.replace("<stream>", "orders")
 }
 
 /// Starts Redis with the ACL file, keeping the default user enabled for the test itself.
 fn server(directory: &tempfile::TempDir) -> RedisServer {
     let path = directory.path().join("users.acl");
-    let users = read("deploy/redis/users.acl").replace("order-events:", "orders:");
+    let users = read("deploy/redis/users.acl").replace("<stream>", "orders");
     // Without these permissions, Redis drops the writes of scripts when it loads its append-only file.
     let default_user = "user default off ~* &* +@all\n";
     assert!(users.contains(default_user), "{users}");
