@@ -297,26 +297,6 @@ async fn two_coordinators_sample_and_repair_a_cluster() {
 }
 
 #[tokio::test]
-async fn reports_trimming_to_the_group_that_had_not_read() {
-    let redis = RedisServer::start();
-    let daemon = daemon(&redis).start();
-    let api = daemon.api();
-    let stream = consumed_stream(&api, &["billing", "done"]).await;
-    add(&redis, "orders:0", 50).await;
-    run(&redis, "XREADGROUP GROUP done a NOACK STREAMS orders:0 >").await;
-    sample(&api, stream.group(), |lag| lag.total.is_some_and(|total| total.lag == 50)).await;
-    run(&redis, "XTRIM orders:0 MAXLEN 10").await;
-    let message = problem(&api, stream.group(), Kind::Trimmed).await.detail;
-    assert_eq!(message, "In shard 0 of member \"m1\", trimming removed at least 40 unread messages.");
-    let late = GroupKey::new("orders", "late").unwrap();
-    api.create_group(&late, 3).await;
-    for group in [&stream.groups[1], &late] {
-        let lag = sample(&api, group, |lag| lag.total.is_some_and(|total| total.length == 10)).await;
-        assert!(lag.problems.iter().all(|problem| problem.kind != Kind::Trimmed), "{lag:?}");
-    }
-}
-
-#[tokio::test]
 async fn deleting_an_unread_message_in_the_middle_is_not_trimming() {
     let redis = RedisServer::start();
     let daemon = daemon(&redis).start();

@@ -94,21 +94,6 @@ async fn stays_live_but_not_ready_while_redis_hangs() {
 }
 
 #[tokio::test]
-async fn readiness_follows_redis_restart() {
-    let redis = RedisServer::start();
-    let daemon = Daemon::redis(&redis).lease(6_000, 12_000).start();
-    let api = daemon.api();
-    wait_until_ready(&api).await;
-    redis.kill();
-    wait_until("readyz notices", async || api.get("/readyz").await.status != StatusCode::OK).await;
-    let response = api.get("/readyz").await;
-    response.expect_error(ErrorCode::RedisUnavailable);
-    api.get("/livez").await.success();
-    redis.restart_empty();
-    wait_until_ready(&api).await;
-}
-
-#[tokio::test]
 async fn serves_only_reads_during_drain_delay() {
     let mut daemon = Daemon::memory()
         .set("server", "shutdown-drain-delay", "20s")

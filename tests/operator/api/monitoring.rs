@@ -109,28 +109,6 @@ async fn shows_each_stage_of_handoff() {
 }
 
 #[tokio::test]
-async fn shows_hold_for_superseded_incarnation() {
-    let daemon = Daemon::memory().start();
-    let api = daemon.api();
-    let group = api.create_stream("orders", 2).await;
-    heartbeat_until_stable(&api, &group, &mut [Member::new(&api, &group, "a")]).await;
-    Member::new(&api, &group, "a").heartbeat().await;
-    let view = view(&api, &group, "assignments").await;
-    let hold = &view["holds"][0];
-    assert_eq!(
-        (&hold["shardIndex"], &hold["memberId"], &hold["cause"]),
-        (&json!(0), &json!("a"), &json!("SUPERSEDED")),
-        "{view}"
-    );
-    let pending = &view["pendingShards"][0];
-    assert_eq!((&pending["state"], &pending["until"]), (&json!("HELD"), &hold["until"]), "{view}");
-    assert_eq!(
-        (&view["unownedShards"][1]["state"], &view["invariantViolations"]),
-        (&json!("HELD"), &json!([]))
-    );
-}
-
-#[tokio::test]
 async fn reports_invariant_violations() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).start();

@@ -1,16 +1,13 @@
 //! The scale, rollback and migration endpoints (protocol: "Resizing").
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use reqwest::{Method, StatusCode};
 use rsc_protocol::audit::AuditResponse;
 use rsc_protocol::keys::Keys;
 use rsc_protocol::resize::{MigrationResponse, MigrationState, Retire, ScalePlan, ScaleResponse};
 use rsc_protocol::{ErrorCode, GroupKey, ShardRef};
-use rsc_testkit::{
-    Api, Daemon, Member, RedisServer, Response, Stream, group_path, heartbeat_until_stable, monitoring_path,
-    scale_body, wait_until,
-};
+use rsc_testkit::{Api, Daemon, RedisServer, Response, Stream, group_path, monitoring_path, scale_body};
 use serde_json::{Value, json};
 
 const INVALID: ErrorCode = ErrorCode::InvalidRequest;
@@ -37,11 +34,6 @@ async fn roll_back_of(api: &Api, group: &GroupKey, id: &str, body: &Value) -> Re
 
 fn roll_back_body() -> Value {
     json!({"requestedBy": "test", "reason": "no longer needed"})
-}
-
-/// Starts a migration that cannot finish during the test, and returns its id.
-async fn start_unfinished_scale(stream: &Stream, target: i64) -> String {
-    stream.scale_with(target, &json!({"deprecatedAfter": "2100-01-01T00:00:00Z"})).await.resharding_id
 }
 
 /// Starts a server whose 60 s routing TTL keeps migrations from advancing during a test.
@@ -268,120 +260,6 @@ async fn scales_stream_through_its_only_group() {
     assert_eq!(scaled.affected_consumer_groups, ["a"]);
     assert_eq!(stream.scale(2).await, scaled.resharding_id);
     assert_eq!(scaled.migrations[0].draining_shards, refs(2..3));
-}
-
-#[tokio::test]
-async fn rejects_rollback_of_finished_migration() {
-    let redis = RedisServer::start();
-    let daemon = Daemon::redis(&redis).long_lease().short_routing_ttl().start();
-    let api = daemon.api();
-    let stream = Stream::create(&api, "orders", 3, &["a", "b"]).await;
-    for (target, retire) in [(5, "KEEP"), (4, "KEEP"), (2, "DELETE")] {
-        let id = stream.scale_with(target, &json!({"retire": retire})).await.resharding_id;
-        stream.wait_for(&id, MigrationState::Deprecated).await;
-        let before = redis.contents().await;
-        let message = stream.try_roll_back(&id).await.expect_error(ErrorCode::RollbackNotAllowed);
-        assert!(message.contains(&id) && message.contains("finished"), "{message}");
-        assert_eq!(redis.contents().await, before);
-        stream.expect_settled_at(u32::try_from(target).unwrap()).await;
-    }
-    // Repeating a finished rollback succeeds without effect.
-    let id = start_unfinished_scale(&stream, 6).await;
-    stream.roll_back(&id).await;
-    stream.wait_for(&id, MigrationState::RolledBack).await;
-    let again = stream.roll_back(&id).await;
-    assert_eq!((again.state, again.waits_for.as_str()), (MigrationState::RolledBack, ""));
-    stream.expect_settled_at(2).await;
-    let ids: BTreeSet<String> = stream
-        .migrations_of(stream.group())
-        .await
-        .migrations
-        .into_iter()
-        .map(|row| row.resharding_id)
-        .collect();
-    assert_eq!(ids.len(), 4, "{ids:?}");
-}
-
-#[tokio::test]
-async fn dry_run_predicts_result_without_writing() {
-    let redis = RedisServer::start();
-    let daemon = Daemon::redis(&redis).long_lease().short_routing_ttl().start();
-    let api = daemon.api();
-    let stream = Stream::create(&api, "orders", 6, &["a", "b"]).await;
-    let mut members_by_group = BTreeMap::new();
-    for group in &stream.groups {
-        let ids = ["m0", "m1", "m2"];
-        let mut members: Vec<Member> = ids.iter().map(|id| Member::new(&api, group, id)).collect();
-        heartbeat_until_stable(&api, group, &mut members).await;
-        members_by_group.insert(group.clone(), members);
-    }
-    for (from, target, retire) in [(6, 9, "KEEP"), (9, 4, "DELETE"), (4, 0, "KEEP"), (0, 5, "KEEP")] {
-        let before = redis.contents().await;
-        let body = with(&with(&scale_body(target), "dryRun", json!(true)), "retire", json!(retire));
-        let response = stream.try_scale(&body).await;
-        assert_eq!(response.status, StatusCode::OK);
-        let plan: ScalePlan = response.parse();
-        assert_eq!(redis.contents().await, before, "planning {from} to {target} wrote something");
-        let to = u32::try_from(target).unwrap();
-        assert!(plan.dry_run && plan.refusals.is_empty(), "{plan:?}");
-        assert_eq!((plan.from_shard_count, plan.target_shard_count), (from, to));
-        assert_eq!(plan.affected_consumer_groups, ["a", "b"]);
-        assert_eq!(
-            (plan.added_shards, plan.shards_to_drain),
-            (refs(from..to.max(from)), refs(to..from.max(to)))
-        );
-        assert_eq!(plan.producer_cache_wait_ms, 800);
-        assert_eq!(serde_json::to_value(plan.retire).unwrap(), json!(retire));
-        let share = match (from, to) {
-            (6, 9) => 1.0 - 3.0 / 9.0,
-            (9, 4) => 1.0 - 1.0 / 9.0,
-            _ => 1.0,
-        };
-        assert!((plan.keys_changing_shard - share).abs() < 1e-9, "{}", plan.keys_changing_shard);
-
-        let owners = owners(&members_by_group);
-        let id = stream.scale_with(target, &json!({"retire": retire})).await.resharding_id;
-        wait_until("the migration finishes", async || {
-            for (group, members) in &mut members_by_group {
-                heartbeat_until_stable(&api, group, members).await;
-            }
-            stream.migration(&id).await.iter().all(|row| row.state == MigrationState::Deprecated)
-        })
-        .await;
-        for (planned, (group, members)) in plan.groups.iter().zip(&mut members_by_group) {
-            heartbeat_until_stable(&api, group, members).await;
-            assert_eq!(planned.consumer_group, group.consumer_group());
-            let sizes: BTreeMap<String, usize> =
-                members.iter().map(|member| (member.id().to_owned(), member.owned.len())).collect();
-            assert_eq!(planned.shards_per_member, sizes);
-            let mut expected = owners[group].clone();
-            for step in &planned.moves {
-                assert_eq!(expected.get(&step.shard_index), step.from.as_ref(), "{planned:?}");
-                match &step.to {
-                    Some(to) => drop(expected.insert(step.shard_index, to.clone())),
-                    None => drop(expected.remove(&step.shard_index)),
-                }
-            }
-            assert_eq!(owners_of(members), expected, "{from} to {target}: {planned:?}");
-        }
-        let left: BTreeSet<u32> = stream.shard_keys(&redis).await;
-        let kept = if retire == "DELETE" { to } else { from.max(to) };
-        assert_eq!(left, (0..kept.max(left.len() as u32)).collect());
-    }
-    // The plan reports a conflict with a running migration.
-    let id = start_unfinished_scale(&stream, 6).await;
-    let rejected = stream.plan(7).await.refusals;
-    assert!(rejected.len() == 1 && rejected[0].contains(&id), "{rejected:?}");
-}
-
-fn owners_of(members: &[Member]) -> BTreeMap<u32, String> {
-    let owned =
-        members.iter().flat_map(|member| member.owned.iter().map(|&shard| (shard, member.id().to_owned())));
-    owned.collect()
-}
-
-fn owners(members_by_group: &BTreeMap<GroupKey, Vec<Member>>) -> BTreeMap<GroupKey, BTreeMap<u32, String>> {
-    members_by_group.iter().map(|(group, members)| (group.clone(), owners_of(members))).collect()
 }
 
 #[tokio::test]

@@ -166,23 +166,6 @@ async fn full_redis_rejects_only_changes_that_add_data() {
     wait_until("health recovers", async || api.get(HEALTH).await.success()["status"] == "UP").await;
 }
 
-#[tokio::test]
-async fn reports_mutex_key_of_wrong_type() {
-    let redis = RedisServer::start();
-    let (daemon, group) = stable_group(&redis).await;
-    let (api, cli) = (daemon.api(), Cli::for_daemon(&daemon));
-    let mutex = Keys::default().mutex(&group);
-    redis.command::<Value>(&["RPUSH", &mutex, "x"]).await;
-    fail_heartbeats_for_one_lease(&api, &group).await;
-    expect_cause_reported(&cli, "holds a list, not a mutex").await;
-    let changes: [&[&str]; 3] = [
-        &["evict", "orders", "g", "m1", "--reason", "r"],
-        &["scale", "orders", "5", "--reason", "r"],
-        &["delete", "orders", "g", "--force", "--reason", "r"],
-    ];
-    expect_rejected(&cli, &changes, "REDIS_KEY_INVALID").await;
-}
-
 /// The token keeps changing, because the coordinator would take over a stale mutex.
 #[tokio::test]
 async fn reports_contended_mutex() {

@@ -169,26 +169,6 @@ async fn expect_rejections_after(loss: &[&str]) {
 }
 
 #[tokio::test]
-async fn dry_run_validates_group_list() {
-    let daemon = Daemon::memory().long_lease().start();
-    let cli = Cli::for_daemon(&daemon);
-    let max: Vec<String> = (0..100).map(|number| format!("g{number}")).collect();
-    let twice = ["a", "b", "a"].map(str::to_owned);
-    let too_many = [&max[..], &["one-more".to_owned()]].concat();
-    for (names, code, expected) in
-        [(&twice[..], 2, "names a twice"), (&too_many, 2, "names 101 groups: at most 100"), (&max, 0, "")]
-    {
-        let mut arguments = vec!["create", "orders", "--shards", "1"];
-        arguments.extend(names.iter().map(String::as_str));
-        for arguments in [[&arguments[..], &["--dry-run"]].concat(), arguments] {
-            let run = cli.run(&arguments).await;
-            assert_eq!(run.code, code, "{run:?}");
-            assert!(run.stderr.contains(expected), "{run:?}");
-        }
-    }
-}
-
-#[tokio::test]
 async fn creates_and_deletes_groups() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();

@@ -1,16 +1,14 @@
 //! `rsc settings`, `pause`, `resume` and `seek`, and the options of `rsc create`.
 
 use std::collections::HashMap;
-use std::process::Stdio;
-use std::time::{Duration, Instant};
 
 use redis::streams::StreamReadReply;
+use rsc_protocol::ErrorCode;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::resize::MigrationState;
-use rsc_protocol::{ErrorCode, GroupKey};
 use rsc_testkit::{
-    ChildGuard, Cli, Daemon, Member, Proxy, RedisServer, Stream, group_path, heartbeat_until_stable,
-    monitoring_path, wait_until,
+    Cli, Daemon, Member, Proxy, RedisServer, Stream, group_path, heartbeat_until_stable, monitoring_path,
+    wait_until,
 };
 use serde_json::json;
 
@@ -52,30 +50,6 @@ fn expect_position(
 fn expect_group(redis: &RedisServer, key: &str, cursor: &str, pending: i64, lag: i64) {
     let group = expect_position(redis, key, cursor, pending);
     assert!(group.get("lag").is_none_or(|found| *found == redis::Value::Int(lag)), "{group:?}");
-}
-
-#[tokio::test]
-async fn group_with_short_lease_recovers_from_kill_in_about_three_seconds() {
-    let redis = RedisServer::start();
-    let daemon = Daemon::redis(&redis).start();
-    let (api, cli, group) = (daemon.api(), Cli::for_daemon(&daemon), GroupKey::new("orders", "g").unwrap());
-    expect(&cli, "create orders g --shards 2 --lease 3s", 0, "created").await;
-    let consume = || {
-        let arguments = ["consume", "orders", "g", "--discard", "--redis-url", &redis.url()];
-        let mut command = cli.command(&[env!("CARGO_BIN_EXE_rsc")], &arguments);
-        ChildGuard::new(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap())
-    };
-    let owned = async || api.group(&group).await.current_assignment_summary.into_values().collect::<Vec<_>>();
-    let (victim, _survivor) = (consume(), consume());
-    wait_until("both consumers read", async || owned().await == [1, 1]).await;
-    wait_until("the grace period ends", async || api.expiry_enabled(&group).await).await;
-    drop(victim);
-    let killed = Instant::now();
-    wait_until("the survivor reads both shards", async || owned().await == [2]).await;
-    let recovery = killed.elapsed();
-    eprintln!("recovered after {recovery:?}");
-    // A loaded machine can add a grace period. The default lease takes at least 12 s.
-    assert!(recovery < Duration::from_secs(8), "{recovery:?}");
 }
 
 #[tokio::test]

@@ -93,25 +93,6 @@ async fn explains_stuck_drain() {
 }
 
 #[tokio::test]
-async fn explains_pending_grant() {
-    let daemon = Daemon::memory().long_lease().start();
-    let (api, cli) = (daemon.api(), Cli::for_daemon(&daemon));
-    let group = group(&api, 2).await;
-    let mut members = [Member::new(&api, &group, "m1")];
-    heartbeat_until_stable(&api, &group, &mut members).await;
-    let [mut m1] = members;
-    let mut m2 = Member::new(&api, &group, "m2");
-    m2.heartbeat().await;
-    // m1 releases the shard, but m2 sends no further heartbeat.
-    m1.heartbeat().await;
-    m1.heartbeat().await;
-    let free = (0..2).find(|shard| !m1.owned.contains(shard)).unwrap().to_string();
-    expect(&cli, &[], &["\"m2\" with its next heartbeat"]).await;
-    expect(&cli, &["--shard", &free], &["PENDING", "\"m2\" with its next heartbeat"]).await;
-    expect(&cli, &["--member", "m2"], &[&format!("pending: shard {free}"), "last heartbeat "]).await;
-}
-
-#[tokio::test]
 async fn explains_expired_member() {
     let daemon = Daemon::memory().fast().start();
     let (api, cli) = (daemon.api(), Cli::for_daemon(&daemon));

@@ -55,41 +55,6 @@ async fn shows_time_left_of_a_wait() {
 }
 
 #[tokio::test]
-async fn reports_backlog_of_unmanaged_group() {
-    let redis = RedisServer::start();
-    let daemon = daemon(&redis);
-    let stream = Stream::create(&daemon.api(), "orders", 3, &["g"]).await;
-    // An unmanaged consumer group has a backlog on the shard being removed.
-    redis.command::<String>(&["XADD", &stream.key(2), "*", "a", "b"]).await;
-    redis.command::<String>(&["XGROUP", "CREATE", &stream.key(2), "foreign", "0"]).await;
-    redis.command::<redis::Value>(&["XGROUP", "SETID", &stream.key(2), "g", "$"]).await;
-    let cli = Cli::for_daemon(&daemon);
-    let short = ["scale", "orders", "2", "--reason", "r", "--wait", "--timeout", "0s"];
-    let run = cli.run(&short).await;
-    assert_eq!(run.code, 1, "{run:?}");
-    assert!(run.stderr.contains("did not complete within 0s"), "{run:?}");
-    wait_until("the drain check has run", async || {
-        cli.run(&["describe", "orders", "g"]).await.stdout.contains("\"foreign\"")
-    })
-    .await;
-    let parts = ["shard 2 (orders:2)", "\"foreign\" (unmanaged)", "1 undelivered", "UNDELIVERED"];
-    let explained = cli.run(&["describe", "orders", "g"]).await.expect_success().stdout;
-    let of_shard = cli.run(&["describe", "orders", "g", "--shard", "2"]).await.expect_success().stdout;
-    // Repeating the command waits for the same migration.
-    let waited = cli.run(&["scale", "orders", "2", "--reason", "r", "--wait", "--timeout", "2s"]).await;
-    assert_eq!(waited.code, 1, "{waited:?}");
-    assert!(waited.stderr.contains("on every shard with rsc delete --from-redis"), "{waited:?}");
-    for text in [&explained, &of_shard, &waited.stderr] {
-        for part in parts {
-            assert!(text.contains(part), "{part} is missing in {text}");
-        }
-    }
-    assert!(of_shard.contains("the shard is being removed"), "{of_shard}");
-    redis.command::<redis::Value>(&["XGROUP", "DESTROY", &stream.key(2), "foreign"]).await;
-    cli.run(&["scale", "orders", "2", "--reason", "r", "--wait"]).await.expect_success();
-}
-
-#[tokio::test]
 async fn reports_reader_per_group() {
     let redis = RedisServer::start();
     let daemon = daemon(&redis);

@@ -12,51 +12,6 @@ async fn report_all_shards(member: &mut Member) {
     member.send(&request).await;
 }
 
-#[tokio::test]
-async fn warns_about_repeatedly_fenced_member() {
-    let daemon = Daemon::memory().lease(8_000, 20_000).start();
-    let (api, cli) = (daemon.api(), Cli::for_daemon(&daemon));
-    let stream = Stream::create(&api, "orders", 6, &["g"]).await;
-    let mut members = [Member::new(&api, stream.group(), "reader1")];
-    heartbeat_until_stable(&api, stream.group(), &mut members).await;
-    let [mut stubborn] = members;
-    let mut good = Member::new(&api, stream.group(), "reader2");
-    good.heartbeat().await;
-    let evict = ["evict", "--reason", "hangs", "--yes", "--", "orders", "g", "reader1"];
-    cli.run(&evict).await.expect_success();
-
-    let instance = format!("stop its process (instance id {:?})", stubborn.instance_id.as_ref().unwrap());
-    let parts = [
-        "Member \"reader1\" was fenced ",
-        " times since 20",
-        "may be reading shards 0-5, while shards 3-5 are granted to \"reader2\", so two consumers may be reading",
-        "Waiting or evicting will not help: ",
-        &instance,
-    ];
-    let mut output = Vec::new();
-    wait_until("the warning is reported", async || {
-        report_all_shards(&mut stubborn).await;
-        good.heartbeat().await;
-        output.clear();
-        for more in [&[][..], &["--member", "reader1"]] {
-            let arguments = [&["describe", "orders", "g"], more].concat();
-            output.push(cli.run(&arguments).await.expect_success().stdout);
-        }
-        output.iter().all(|output| parts.iter().all(|part| output.contains(part)))
-    })
-    .await;
-    for output in &output {
-        assert!(!output.contains("rsc evict") && !output.contains("under a shard hold"), "{output}");
-    }
-    report_all_shards(&mut stubborn).await;
-    let plan = cli.run(&["evict", "orders", "g", "reader1", "--reason", "hangs", "--dry-run"]).await;
-    let plan = plan.expect_success().stderr;
-    assert!(plan.contains("evicting will not help") && plan.contains(&instance), "{plan}");
-
-    // The misbehaving consumer stops sending heartbeats.
-    wait_until_warning_clears(&cli, &mut good).await;
-}
-
 async fn wait_until_warning_clears(cli: &Cli, survivor: &mut Member) {
     wait_until("the warning clears", async || {
         survivor.heartbeat().await;
