@@ -11,7 +11,7 @@ import { Group } from "./group.js";
 import { type Content, decode, encode, type Key, type Message } from "./message.js";
 import { Producer, type Published, type PublishOptions } from "./producer.js";
 import { Repeater } from "./repeats.js";
-import { callRedis, type Server, startCoordinator, startRedis } from "./servers.js";
+import { callRedis, type RunningServers, startServers } from "./servers.js";
 import { checkDuration, type ConsumerOptions, type GroupOptions, type ProducerOptions } from "./settings.js";
 import type { Duration } from "./types.js";
 
@@ -78,28 +78,17 @@ let ownVariables: NodeJS.ProcessEnv = {};
 export class Deployment implements AsyncDisposable {
   /** The options `coordinator` and `redis` of a consumer or producer. */
   readonly urls: { readonly coordinator: string; readonly redis: string };
-  readonly #redis: Server;
-  readonly #coordinator: Server;
+  readonly #servers: RunningServers;
   readonly #clients: Closeable[] = [];
 
   /** Starts both servers. Throws `StartError` with the output of one that is missing or has failed. */
   static async start({ config = "", redisServer }: DeploymentOptions = {}): Promise<Deployment> {
-    const redis = await startRedis(redisServer);
-    try {
-      return new Deployment(redis, await startCoordinator(`redis://127.0.0.1:${redis.port}`, config));
-    } catch (error) {
-      await redis.stop();
-      throw error;
-    }
+    return new Deployment(await startServers(config, redisServer));
   }
 
-  private constructor(redis: Server, coordinator: Server) {
-    this.#redis = redis;
-    this.#coordinator = coordinator;
-    this.urls = {
-      coordinator: `http://127.0.0.1:${coordinator.port}`,
-      redis: `redis://127.0.0.1:${redis.port}`,
-    };
+  private constructor(servers: RunningServers) {
+    this.#servers = servers;
+    this.urls = servers.urls;
     if (deployments.push(this) === 1) ownVariables = { ...process.env };
     updateEnvironment();
   }
@@ -116,7 +105,7 @@ export class Deployment implements AsyncDisposable {
     if (!response.ok) throw new RejectedError(`failed to create ${name}: ${text}`);
     return new Stream<T>(name, group, {
       urls: this.urls,
-      redisPort: this.#redis.port,
+      redisPort: Number(new URL(this.urls.redis).port),
       clients: this.#clients,
     });
   }
@@ -126,7 +115,7 @@ export class Deployment implements AsyncDisposable {
     if (!deployments.includes(this)) return;
     deployments.splice(deployments.indexOf(this), 1);
     await Promise.all(this.#clients.map((client) => client.close()));
-    await Promise.all([this.#coordinator.stop(), this.#redis.stop()]);
+    await this.#servers.stop();
     updateEnvironment();
   }
 

@@ -28,7 +28,7 @@ from ._consumer import Consumer
 from ._fields import NO_DATA, RESERVED_NAMES, Fields, Key
 from ._group import AsyncGroup, Group
 from ._message import Message, describe
-from ._processes import Processes, find_program
+from ._processes import find_program, run_servers
 from ._producer import AsyncProducer, Producer, Published
 from ._repeats import Repeater
 from ._tracing import GroupName
@@ -113,10 +113,8 @@ class Deployment:
         # The last exception of each group's handlers in this process.
         self._errors: dict[GroupName, BaseException] = {}
         with contextlib.ExitStack() as stack:
-            processes = stack.enter_context(Processes())
-            self.redis_url = f"redis://127.0.0.1:{processes.start_redis(redis_server)}"
-            arguments = "--insecure", "--redis-url", self.redis_url
-            self.coordinator_url = f"http://{processes.start_coordinator(rsc, config, *arguments)}"
+            servers = run_servers(rsc, redis_server, config)
+            self.coordinator_url, self.redis_url = stack.enter_context(servers)
             error_observers.append(self._record_error)
             stack.callback(error_observers.remove, self._record_error)
             stack.callback(self._stop_clients)

@@ -1,9 +1,13 @@
-"""Real Redis servers and coordinators on loopback, for the tests and the benchmark."""
+"""Real Redis servers and coordinators on loopback, for the tests."""
 
+import contextlib
 import json
 import os
 import random
+import signal
 import socket
+import subprocess
+import tempfile
 import time
 import urllib.request
 from collections.abc import Callable
@@ -11,8 +15,6 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from redis import Redis
-
-from rsc._processes import Processes
 
 T = TypeVar("T")
 
@@ -49,8 +51,39 @@ def http(url: str, body: object = None, method: str | None = None) -> Any:
         return json.load(response)
 
 
-class Servers(Processes):
-    """Also starts the servers that `rsc.testing` does not: with TLS, Sentinel or Cluster."""
+def environment() -> dict[str, str]:
+    """Returns the environment without the variables that configure `rsc`."""
+    return {name: value for name, value in os.environ.items() if not name.startswith("RSC_")}
+
+
+def kill_with_children(process: subprocess.Popen[bytes]) -> None:
+    with contextlib.suppress(ProcessLookupError, PermissionError):
+        os.killpg(process.pid, signal.SIGKILL)
+    process.wait()
+
+
+class Servers(contextlib.ExitStack):
+    """Runs programs, and the servers that `rsc.testing` does not: with TLS, Sentinel or Cluster."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        directory = tempfile.TemporaryDirectory(prefix="rsc-", ignore_cleanup_errors=True)
+        self.directory = Path(self.enter_context(directory))
+
+    def spawn(self, *command: str, **variables: str) -> tuple[subprocess.Popen[bytes], Path]:
+        """Returns the process and the file with its output."""
+        with tempfile.NamedTemporaryFile(suffix=".log", dir=self.directory, delete=False) as log:
+            process = subprocess.Popen(
+                command,
+                cwd=self.directory,
+                env=environment() | variables,
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=subprocess.STDOUT,
+                process_group=0,
+            )
+        self.callback(kill_with_children, process)
+        return process, Path(log.name)
 
     def redis(self, config: str = "", *arguments: str) -> int:
         """Starts a server and returns its port, which `config` can refer to as `{port}`."""
@@ -68,4 +101,10 @@ class Servers(Processes):
 
     def coordinator(self, config: str, *arguments: str) -> str:
         """Starts a coordinator and returns its `host:port`."""
-        return self.start_coordinator(RSC, config, *arguments)
+        port = free_port()
+        file = self.directory / f"rsc-{port}.toml"
+        file.write_text(config)
+        address = f"127.0.0.1:{port}"
+        _, log = self.spawn(RSC, "serve", "--listen", address, "--config", str(file), *arguments)
+        wait_until(lambda: "listening" in log.read_text())
+        return address

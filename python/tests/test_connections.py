@@ -11,11 +11,10 @@ from typing import Any
 
 import pytest
 from redis import Redis, ResponseError
-from servers import RSC, Servers, free_port, wait_until
+from servers import RSC, Servers, environment, free_port, wait_until
 from support import Stream, number
 
 import rsc
-from rsc._processes import environment
 
 
 def create_stream(coordinator: str, *arguments: str) -> None:

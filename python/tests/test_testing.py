@@ -3,7 +3,6 @@
 import asyncio
 import os
 import re
-import socket
 import sys
 import threading
 from pathlib import Path
@@ -213,13 +212,3 @@ def test_explains_a_failed_start(monkeypatch: pytest.MonkeyPatch, tmp_path: Path
     monkeypatch.setenv("PATH", str(tmp_path))
     with pytest.raises(rsc.StartError, match="cannot find redis-server or valkey-server"):
         Deployment(rsc=RSC)
-
-
-def test_tries_another_port_if_it_is_taken(
-    servers: Servers, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as taken:
-        probes = [socket.create_server(("127.0.0.1", 0)), taken.dup()]
-        free = probes[0].getsockname()[1]
-        monkeypatch.setattr(socket, "create_server", lambda _: probes.pop())
-        assert servers.start_redis(REDIS_SERVER) == free

@@ -5,6 +5,7 @@
 mod command;
 mod demo;
 mod endpoints;
+mod for_tests;
 mod ports;
 mod private_redis;
 mod stop;
@@ -12,6 +13,7 @@ mod terminal;
 
 use std::ffi::OsString;
 use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -67,6 +69,12 @@ pub(crate) struct DevArguments {
     /// Filter for logs on standard error (try info 2>rsc.log)
     #[arg(long, value_name = "FILTER", default_value = "error,rsc::audit=off")]
     log_filter: String,
+    /// Run empty servers for a test helper, with this configuration
+    #[arg(long, value_name = "TOML", hide = true, conflicts_with_all = ["stream", "listen"])]
+    for_tests: Option<String>,
+    /// The Redis program that the test helper has chosen
+    #[arg(long, value_name = "PROGRAM", hide = true, requires = "for_tests")]
+    redis_server: Option<PathBuf>,
 }
 
 impl DevArguments {
@@ -104,10 +112,18 @@ fn loopback_address(text: &str) -> Result<SocketAddr, &'static str> {
 /// Fails if a name is invalid, a server does not start, or Redis exits.
 pub(crate) fn run(arguments: DevArguments) -> anyhow::Result<ExitCode> {
     let group = arguments.group_to_create()?;
-    let program = private_redis::find()?;
+    let program = match &arguments.redis_server {
+        // Redis runs in another directory.
+        Some(path) if path.components().count() > 1 => std::path::absolute(path)?,
+        Some(name) => name.clone(),
+        None => private_redis::find()?,
+    };
     actix_rt::System::new().block_on(async {
         // Install the handlers first, so that a signal during startup still cleans up.
         let mut stop = StopRequests::listen(arguments.seconds)?;
+        if let Some(config) = &arguments.for_tests {
+            return for_tests::run(&program, config, &mut stop).await;
+        }
         let (mut redis, listen) = ports::start_redis(&program, arguments.listen, Ports::DEFAULT).await?;
         let result = run_coordinator(&arguments, &group, listen, &mut redis, &mut stop).await;
         redis.stop().await;
@@ -115,16 +131,26 @@ pub(crate) fn run(arguments: DevArguments) -> anyhow::Result<ExitCode> {
     })
 }
 
-/// Builds the configuration. It ignores files and the environment, which may name a real deployment.
-fn configuration(listen: SocketAddr, redis: &PrivateRedis, log_filter: &str) -> anyhow::Result<Config> {
+/// Starts the coordinator. It ignores the environment, which may name a real deployment.
+async fn start_coordinator(
+    listen: SocketAddr,
+    redis: &PrivateRedis,
+    log_filter: &str,
+    config_file: Option<&Path>,
+) -> anyhow::Result<(RunningServer, Config)> {
     let flag = |key, value| Flag { name: "rsc dev", key, value };
     let flags = vec![
         flag("server.listen", listen.to_string().into()),
         flag("redis.urls", vec![format!("redis://{}", redis.address())].into()),
         flag("telemetry.log-filter", log_filter.into()),
     ];
-    let sources = Sources { flags, insecure: true, ..Sources::default() };
-    Ok(config::load(&sources)?.config)
+    let file = config_file.map(Path::to_owned);
+    let sources = Sources { file, flags, insecure: true, ..Sources::default() };
+    let config = config::load(&sources)?.config;
+    logging::init_logging(&config.telemetry)?;
+    panic::install_hook();
+    let running = RunningServer::start(&config, &Sources::default(), metrics::install()?).await?;
+    Ok((running, config))
 }
 
 /// Starts the coordinator, runs the clients against it, and stops it again.
@@ -135,10 +161,7 @@ async fn run_coordinator(
     redis: &mut PrivateRedis,
     stop: &mut StopRequests,
 ) -> anyhow::Result<ExitCode> {
-    let config = configuration(listen, redis, &arguments.log_filter)?;
-    logging::init_logging(&config.telemetry)?;
-    panic::install_hook();
-    let running = RunningServer::start(&config, &Sources::default(), metrics::install()?).await?;
+    let (running, config) = start_coordinator(listen, redis, &arguments.log_filter, None).await?;
     let endpoints = Endpoints { coordinator: running.address, redis: redis.address() };
     let result = tokio::select! {
         result = run_clients(arguments, group, &endpoints, stop) => result,

@@ -10,7 +10,7 @@ use std::path::Path;
 use anyhow::bail;
 use socket2::{Domain, Socket, Type};
 
-use super::private_redis::PrivateRedis;
+use super::private_redis::{MemoryLimit, PrivateRedis};
 
 /// The addresses on which a server answers for `localhost`. On macOS, they can be bound separately.
 const LOCAL_ADDRESSES: [IpAddr; 4] = [
@@ -44,7 +44,7 @@ pub(super) async fn start_redis(
     } else if let Some(redis) = start_if_both_are_free(program, preferred).await {
         return Ok((redis, loopback(preferred.coordinator)));
     }
-    Ok((PrivateRedis::start_on_free_port(program).await?, listen.unwrap_or(loopback(0))))
+    Ok((PrivateRedis::start_on_free_port(program, MemoryLimit::Small).await?, listen.unwrap_or(loopback(0))))
 }
 
 async fn start_if_both_are_free(program: &Path, ports: Ports) -> Option<PrivateRedis> {
@@ -53,7 +53,7 @@ async fn start_if_both_are_free(program: &Path, ports: Ports) -> Option<PrivateR
     }
     // Of several `rsc dev` that start together, only one gets past this line.
     let _reserved = TcpListener::bind(loopback(ports.coordinator)).ok()?;
-    PrivateRedis::start(program, ports.redis).await.ok()
+    PrivateRedis::start(program, ports.redis, MemoryLimit::Small).await.ok()
 }
 
 fn loopback(port: u16) -> SocketAddr {

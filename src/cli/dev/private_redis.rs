@@ -35,6 +35,14 @@ exec 3<&-
 wait "$server"
 "#;
 
+/// The server's `maxmemory`.
+#[derive(Clone, Copy)]
+pub(crate) enum MemoryLimit {
+    None,
+    /// For a long run, because default retention trims early only under a limit.
+    Small,
+}
+
 /// A running private server.
 #[derive(Debug)]
 pub(crate) struct PrivateRedis {
@@ -72,11 +80,11 @@ fn is_executable(program: &Path) -> bool {
 
 impl PrivateRedis {
     /// Like [`Self::start`], on any port.
-    pub(crate) async fn start_on_free_port(program: &Path) -> anyhow::Result<Self> {
+    pub(crate) async fn start_on_free_port(program: &Path, limit: MemoryLimit) -> anyhow::Result<Self> {
         let mut attempts = 1;
         loop {
             let port = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?.port();
-            match Self::start(program, port).await {
+            match Self::start(program, port, limit).await {
                 Err(_) if attempts < MAX_START_ATTEMPTS => attempts += 1,
                 result => return result,
             }
@@ -87,20 +95,23 @@ impl PrivateRedis {
     ///
     /// # Errors
     /// Fails, with the server's last log line, if it exits or is not ready in time.
-    pub(crate) async fn start(program: &Path, port: u16) -> anyhow::Result<Self> {
+    pub(crate) async fn start(program: &Path, port: u16, limit: MemoryLimit) -> anyhow::Result<Self> {
         let directory = TempDir::with_prefix("rsc-dev-")?;
+        let log = std::fs::File::create(directory.path().join(LOG_FILE))?;
+        let max_memory = match limit {
+            MemoryLimit::None => "0",
+            MemoryLimit::Small => "256mb",
+        };
         let mut wrapper = Command::new("/bin/sh")
             .args(["-c", WRAPPER_SCRIPT])
             .arg(program)
             .args(["--port", &port.to_string(), "--bind", "127.0.0.1"])
             .args(["--save", "", "--appendonly", "no", "--daemonize", "no"])
-            // Default retention trims early only under a limit.
-            .args(["--maxmemory", "256mb"])
-            .args(["--logfile", LOG_FILE])
+            .args(["--maxmemory", max_memory])
             .current_dir(directory.path())
             .stdin(Stdio::piped())
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
+            .stdout(log.try_clone()?)
+            .stderr(log)
             .process_group(0)
             .spawn()
             .context("failed to spawn /bin/sh")?;
@@ -171,8 +182,8 @@ mod tests {
     #[tokio::test]
     async fn does_not_mistake_another_server_for_its_own() {
         let program = find().unwrap();
-        let other = PrivateRedis::start_on_free_port(&program).await.unwrap();
-        assert!(PrivateRedis::start(&program, other.port).await.is_err());
+        let other = PrivateRedis::start_on_free_port(&program, MemoryLimit::None).await.unwrap();
+        assert!(PrivateRedis::start(&program, other.port, MemoryLimit::None).await.is_err());
         other.stop().await;
     }
 
