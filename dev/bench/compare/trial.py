@@ -10,6 +10,7 @@ It takes its options from the variables `CONCURRENCY` and `TENANT_SEPARATOR`.
 """
 
 import contextlib
+import inspect
 import json
 import os
 import signal
@@ -157,7 +158,9 @@ class Trial:
 
 @contextlib.contextmanager
 def start_trial(contender: Contender) -> Iterator[Trial]:
-    with Deployment(rsc=contender.build / "rsc") as deployment:
+    # The helper needs the program of its own build, whichever build is measured.
+    own_build = Path(inspect.getfile(Deployment)).parents[2]
+    with Deployment(rsc=own_build / "rsc") as deployment:
         if contender.system == "rsc":
             deployment.create_stream("orders", "billing", shards=SHARDS)
         trial = Trial(contender, deployment)
