@@ -25,11 +25,22 @@ jobs:
 
   long-tests:
     runs-on: ubuntu-24.04
-    timeout-minutes: 120
+    timeout-minutes: 180
     strategy:
       fail-fast: false
       matrix:
-        target: [long-tests, failover, soak]
+        target:
+          - long-tests
+          - properties
+          - chaos
+          - delivery
+          - failover
+          - parking
+          - soak
+          - fuzz
+          - bench
+          - compare
+          - check-macos
     container:
       image: rust:1.95.0-bookworm
       # Reaps the servers that the tests kill.
@@ -62,18 +73,30 @@ jobs:
       - name: Simulate 10,000 seeds that no earlier run has tried
         run: make simulate SEEDS="${GITHUB_RUN_NUMBER}0000..$((GITHUB_RUN_NUMBER + 1))0000"
 
-  chaos:
+  # These need root on a whole machine, for mounts and containers.
+  installation:
     runs-on: ubuntu-24.04
-    timeout-minutes: 180
-    container:
-      image: rust:1.95.0-bookworm
-      # Reaps the servers that the tests kill.
-      options: --init
+    timeout-minutes: 120
+    strategy:
+      fail-fast: false
+      matrix:
+        target: [container-test, clean-machine-test]
+    env:
+      RUSTUP_TOOLCHAIN: 1.95.0
     steps:
       - uses: actions/checkout@v5.0.0
         with:
           persist-credentials: false
-      - run: make chaos
+      - uses: mamba-org/setup-micromamba@v2.0.5
+        with:
+          micromamba-version: 2.9.0-0
+          init-shell: none
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - name: Install debootstrap and podman
+        run: |
+          sudo apt-get update
+          sudo apt-get install --yes debootstrap debian-archive-keyring podman netavark aardvark-dns
+      - run: sudo --preserve-env env "PATH=$PATH" make ${{ matrix.target }}
 
   kubernetes:
     runs-on: ubuntu-24.04
