@@ -55,8 +55,9 @@ def install(namespace, image, binary):
     namespace.run(generate)
     start_redis(namespace)
     # The traffic has an account of its own, so that it need not restart with the application.
-    namespace.run("rsc init $DIR --app traffic --stream order-events --stream invoice-events")
-    namespace.run("rsc init $DIR --app crashes " + " ".join(f"--stream {case}" for case in CASES))
+    for name, streams in ("traffic", ["order-events", "invoice-events"]), ("crashes", CASES):
+        flags = " ".join(f"--stream {stream}" for stream in streams)
+        namespace.run(f"rsc init $DIR --app {name} {flags} || redis_admin < $DIR/redis-users.txt")
     namespace.run(create_secrets)
     namespace.run(helm)
     namespace.run(*guide("Run an application"))

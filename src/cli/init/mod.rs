@@ -31,7 +31,7 @@ use inputs::{Addresses, Application};
 /// In a directory that has rsc.toml, adds an application with its own users, and writes NAME.env.
 /// It also updates the running Redis servers, as the user admin with redis-admin.password, or with
 /// RSC_REDIS__USERNAME and RSC_REDIS__PASSWORD. If it cannot, it prints the commands to run, and
-/// --remove exits with 1.
+/// exits with 1.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct InitArguments {
     /// The deployment's directory, such as /etc/rsc; if missing, it is created so that only you can
@@ -76,23 +76,20 @@ pub(crate) struct InitArguments {
 ///
 /// # Errors
 /// Fails, and changes nothing, if an argument is invalid, a name is taken, or a file cannot be
-/// written. A Redis server that cannot be updated is only reported, but the exit code is 1 if a removed
-/// application can still log in to it.
+/// written. If a Redis server cannot be updated, the files keep the change, and the exit code is 1.
 pub(crate) fn run(arguments: &InitArguments) -> anyhow::Result<ExitCode> {
     let directory = inputs::directory(arguments)?;
     let config = Path::new(&directory).join(files::CONFIG_FILE);
     let exists = config.try_exists().with_context(|| format!("failed to read {}", config.display()))?;
     let existing = || ExistingDeployment::load(Directory::open(Path::new(&directory))?);
     let print = |lines: &[String]| stdio::print(&(lines.join("\n") + "\n"));
-    match &arguments.app {
-        Some(name) if arguments.remove => {
-            let report = existing()?.remove(name)?;
-            print(&report.lines)?;
-            Ok(if report.has_updated_redis { ExitCode::SUCCESS } else { ExitCode::FAILURE })
-        }
-        _ if exists => print(&existing()?.add(arguments)?.lines),
-        _ => print(&create(&directory, &arguments.clone().with_redis_variables())?),
-    }
+    let report = match &arguments.app {
+        Some(name) if arguments.remove => existing()?.remove(name)?,
+        _ if exists => existing()?.add(arguments)?,
+        _ => return print(&create(&directory, &arguments.clone().with_redis_variables())?),
+    };
+    print(&report.lines)?;
+    Ok(if report.has_updated_redis { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 impl InitArguments {

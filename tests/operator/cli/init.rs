@@ -62,7 +62,7 @@ fn adding_and_removing_an_application_keeps_the_operators_edits() {
     let before = deployment.files();
 
     let user = deployment.redis_user("mail");
-    let report = deployment.init(0, &format!("--stream mail {ADDRESSES}"));
+    let report = deployment.init(1, &format!("--stream mail {ADDRESSES}"));
     assert!(
         report.contains("NOT updated") && report.contains(&format!("ACL SETUSER {user} on #")),
         "{report}"
@@ -117,7 +117,7 @@ fn a_successor_replaces_the_first_application() {
         "rediss://127.0.0.1:1",
         &format!("rediss://{}@127.0.0.1:1/2", deployment.redis_user("").trim_end_matches('-')),
     );
-    deployment.init(0, "--stream orders --app orders-2");
+    deployment.init(1, "--stream orders --app orders-2");
     deployment.init(1, "--app orders --remove");
     let files = deployment.files();
     assert!(!files.contains_key("app.env"));
@@ -131,7 +131,7 @@ fn every_application_gets_the_sentinels() {
     let urls = "rediss://rsc:lookup@127.0.0.1:1/3,rediss://rsc:lookup@127.0.0.1:2/3";
     let redis = format!("--redis-mode sentinel --sentinel-master main --redis-url {urls}");
     let deployment = Deployment::new(&format!("--coordinator https://localhost {redis}"));
-    deployment.init(0, "--stream mail");
+    deployment.init(1, "--stream mail");
     let expected = format!("RSC_REDIS_URL={urls}\nRSC_REDIS_MODE=sentinel\nRSC_REDIS_SENTINEL_MASTER=main\n");
     for name in ["app.env", "mail.env"] {
         assert!(deployment.files()[name].contains(&expected), "{name}");
@@ -143,7 +143,7 @@ fn every_replica_gets_a_new_application() {
     let urls = "redis://127.0.0.1:1,redis://127.0.0.1:2,redis://127.0.0.1:3";
     let redis = format!("--redis-mode sentinel --sentinel-master main --redis-url {urls}");
     let deployment = Deployment::new(&format!("--coordinator https://localhost {redis}"));
-    deployment.init(0, "--stream mail --consume-as billing");
+    deployment.init(1, "--stream mail --consume-as billing");
     for name in ["redis-1.conf", "redis-2.conf", "redis-3.conf"] {
         assert!(deployment.files()[name].contains("(~mail:billing:dlq +xadd)"), "{name}");
     }
@@ -165,8 +165,9 @@ fn a_new_deployment_takes_redis_from_the_environment() {
 fn redis_without_tls_gets_one_note_and_no_certificate() {
     let deployment = Deployment(tempfile::tempdir().unwrap());
     let addresses = "--coordinator https://localhost --redis-mode cluster --redis-url redis://127.0.0.1:1";
-    let reports = [format!("--stream orders {addresses}"), "--stream mail".to_owned()]
-        .map(|arguments| deployment.init(0, &arguments).matches("not encrypted").count());
+    let reports = [(0, format!("--stream orders {addresses}")), (1, "--stream mail".to_owned())].map(
+        |(exit_code, arguments)| deployment.init(exit_code, &arguments).matches("not encrypted").count(),
+    );
     assert_eq!(reports, [1, 0]);
     for (name, text) in deployment.files() {
         assert!(
