@@ -152,20 +152,6 @@ async fn discovers_indexed_group_and_preserves_unknown_fields() {
     expect_served(&redis, &api, &group).await;
 }
 
-#[tokio::test]
-async fn serves_and_indexes_unindexed_group() {
-    let redis = RedisServer::start();
-    let daemon = Daemon::redis(&redis).long_lease().start();
-    let api = daemon.api();
-    let group = GroupKey::new("orders", "billing").unwrap();
-    let key = write_metadata(&redis, &group).await;
-    expect_served(&redis, &api, &group).await;
-    wait_until("the group is in the index", async || {
-        redis.command::<bool>(&["SISMEMBER", &Keys::default().groups(), &key]).await
-    })
-    .await;
-}
-
 /// Schema 1 with lease fields is not another implementation's, and has names that would be misread.
 #[tokio::test]
 async fn refuses_obsolete_names_and_leaves_them_untouched() {

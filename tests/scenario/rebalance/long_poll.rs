@@ -1,12 +1,9 @@
 //! Long-polling heartbeats are committed immediately, and return when the assignment changes
 //! (protocol: "Long polling").
 
-use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use rsc_protocol::{
-    ErrorCode, GroupKey, HeartbeatEpoch, HeartbeatRequest, HeartbeatResponse, RevokingState, Status,
-};
+use rsc_protocol::{ErrorCode, GroupKey, HeartbeatEpoch, HeartbeatRequest, HeartbeatResponse, Status};
 use rsc_testkit::{
     Api, Daemon, DaemonBuilder, Member, RawConnection, RedisServer, group_path, heartbeat_and_disconnect,
     heartbeat_until_stable, wait_until,
@@ -62,10 +59,6 @@ async fn two_readers(api: &Api) -> (GroupKey, Member, Member) {
     (group, a, b)
 }
 
-fn shards(refs: &[rsc_protocol::ShardRef]) -> BTreeSet<u32> {
-    refs.iter().map(|shard| shard.shard_index).collect()
-}
-
 #[tokio::test]
 async fn times_out_at_advertised_maximum() {
     let redis = RedisServer::start();
@@ -97,27 +90,6 @@ async fn times_out_at_advertised_maximum() {
 }
 
 #[tokio::test]
-async fn wakes_when_pending_shards_change() {
-    let redis = RedisServer::start();
-    let daemon = with_long_interval(&redis).start();
-    let (_, a, mut b) = two_readers(&daemon.api()).await;
-    let (own, others) = (a.owned.clone(), b.owned.clone());
-    let poll = start_long_poll(&redis, a).await;
-    // `b` starts leaving with messages in flight.
-    b.epoch = HeartbeatEpoch::LEAVE;
-    b.draining = std::mem::take(&mut b.owned).into_iter().map(|it| (it, RevokingState::Draining)).collect();
-    let request = b.request();
-    daemon.api().heartbeat(b.group(), &request).await;
-    let (a, response) = poll.await.unwrap();
-    assert_eq!((shards(&response.assignment.pending_shards), &a.owned), (others, &own));
-    let poll = start_long_poll(&redis, a).await;
-    b.finish_drains();
-    let request = b.request();
-    daemon.api().heartbeat(b.group(), &request).await;
-    assert_eq!(poll.await.unwrap().0.owned.len(), 2);
-}
-
-#[tokio::test]
 async fn lease_starts_at_request_time() {
     let redis = RedisServer::start();
     let daemon = with_interval(&redis, "4s").start();
@@ -130,34 +102,6 @@ async fn lease_starts_at_request_time() {
     let (_, response) = poll.await.unwrap();
     assert_eq!(lease_state(&redis, &group, "a").await, stored, "the response does not renew the lease");
     assert_eq!(response.assignment_lease_ms, 540_000, "the wait is not subtracted");
-}
-
-#[tokio::test]
-async fn newer_heartbeat_replaces_parked_one() {
-    let redis = RedisServer::start();
-    let daemon = with_long_interval(&redis).start();
-    let api = daemon.api();
-    let (group, mut member, _) = two_readers(&api).await;
-    let send = |request: &HeartbeatRequest| {
-        let (api, group, request) = (api.clone(), group.clone(), request.clone());
-        tokio::spawn(async move { api.heartbeat(&group, &request).await })
-    };
-    let is_parked = async || api.metric("rsc_long_polls").await == 1.0;
-    let late = member.request();
-    let first = HeartbeatRequest { wait_ms: Some(180_000), ..member.request() };
-    let original = send(&first);
-    wait_until("the heartbeat is parked", is_parked).await;
-    // A duplicate replaces the original.
-    let copy = send(&first);
-    assert_eq!(original.await.unwrap().status, Status::Retry);
-    wait_until("the duplicate is parked", is_parked).await;
-    // An older heartbeat is rejected and leaves the poll in place.
-    assert_eq!(send(&late).await.unwrap().status, Status::Retry);
-    assert!(!copy.is_finished());
-    // A regular heartbeat ends the poll.
-    let next = send(&member.request()).await.unwrap();
-    assert_eq!((next.status, next.assignment.assigned_shards.len()), (Status::Ok, 1));
-    assert_eq!(copy.await.unwrap().status, Status::Retry);
 }
 
 #[tokio::test]

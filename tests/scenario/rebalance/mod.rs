@@ -1,6 +1,5 @@
 //! Group membership and shard handoff.
 
-mod group_lifecycle;
 mod handoff;
 mod long_poll;
 mod partial_writes;

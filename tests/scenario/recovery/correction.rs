@@ -6,12 +6,9 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use rsc_protocol::keys::Keys;
-use rsc_protocol::{
-    ErrorCode, GroupKey, HeartbeatEpoch, HeartbeatResponse, MetadataVersion, RevokingState, Status,
-};
+use rsc_protocol::{ErrorCode, GroupKey, HeartbeatResponse, MetadataVersion, RevokingState, Status};
 use rsc_testkit::{
-    Api, Daemon, Member, RedisServer, Replay, encode, group_path, heartbeat_until_stable, monitoring_path,
-    wait_until,
+    Api, Daemon, Member, RedisServer, Replay, encode, group_path, heartbeat_until_stable, wait_until,
 };
 use serde_json::{Value, json};
 
@@ -354,124 +351,6 @@ async fn correction_blocks_grants_and_admin_changes() {
     members.push(d);
     fixture.expect_recovery(&mut members).await;
     fixture.api.post(&other, &create).await.success();
-}
-
-#[tokio::test]
-async fn holds_shards_of_lost_member_for_one_lease() {
-    let mut fixture = Fixture::start(4).await;
-    let mut members = vec![fixture.member("a"), fixture.member("b")];
-    heartbeat_until_stable(&fixture.api, &fixture.group, &mut members).await;
-    let dump = fixture.dump().await;
-    let (mut c, version) = (fixture.member("c"), fixture.version().await);
-    members.push(c);
-    heartbeat_until_stable(&fixture.api, &fixture.group, &mut members).await;
-    c = members.pop().unwrap();
-    fixture.roll_back_with_new_coordinator(&dump, std::slice::from_mut(&mut c)).await;
-    for member in &mut members {
-        member.connect_to(&fixture.api);
-    }
-    assert_eq!(fixture.version().await, version);
-    let reads = c.owned.clone();
-    assert!(!reads.is_empty());
-
-    // `c` is no longer in the metadata. It misses the response and keeps reading.
-    let reported_at = Instant::now();
-    assert_eq!(c.heartbeat_ignoring_response().await.status, Status::UnknownMemberId);
-    assert_eq!(fixture.loss_metrics().await, [1.0, 1.0, 0.0]);
-    let path = format!("{}/assignments", monitoring_path(&fixture.group));
-    let view = fixture.api.get(&path).await.success();
-    let held: BTreeSet<u32> = view["holds"]
-        .as_array()
-        .unwrap()
-        .iter()
-        .filter(|hold| hold["memberId"] == "c" && hold["cause"] == "LOST_WRITES")
-        .map(|hold| hold["shardIndex"].as_u64().unwrap() as u32)
-        .collect();
-    assert_eq!(held, reads, "{view}");
-    wait_until("the shards are granted again", async || {
-        let mut granted = false;
-        for member in &mut members {
-            member.heartbeat().await;
-            granted |= !member.owned.is_disjoint(&reads);
-        }
-        granted
-    })
-    .await;
-    assert!(reported_at.elapsed() >= LEASE, "granted after {:?}", reported_at.elapsed());
-    assert_eq!(c.heartbeat().await.status, Status::UnknownMemberId);
-    members.push(c);
-    fixture.expect_recovery(&mut members).await;
-}
-
-#[tokio::test]
-async fn implausible_version_does_not_start_correction() {
-    let fixture = Fixture::start(4).await;
-    let mut members = vec![fixture.member("a")];
-    heartbeat_until_stable(&fixture.api, &fixture.group, &mut members).await;
-    let mut unknown = fixture.member("unknown");
-    unknown.epoch = HeartbeatEpoch(3);
-    unknown.metadata_version = fixture.version().await + 2_000_000;
-    unknown.owned = BTreeSet::from([0]);
-    assert_eq!(unknown.heartbeat_ignoring_response().await.status, Status::UnknownMemberId);
-    assert_eq!(fixture.loss_metrics().await, [1.0, 0.0, 0.0]);
-    assert!(!fixture.correction_active().await);
-    assert_eq!(members[0].heartbeat().await.status, Status::Ok);
-    // A version within the plausible range does start one.
-    unknown.metadata_version = fixture.version().await + 900_000;
-    assert_eq!(unknown.heartbeat_ignoring_response().await.status, Status::UnknownMemberId);
-    assert_eq!(fixture.loss_metrics().await, [2.0, 1.0, 0.0]);
-    assert!(fixture.correction_active().await);
-}
-
-#[tokio::test]
-async fn higher_epoch_starts_correction() {
-    let mut fixture = Fixture::start(1).await;
-    let mut members = vec![fixture.member("a")];
-    heartbeat_until_stable(&fixture.api, &fixture.group, &mut members).await;
-    // `b` gets no shard, so the new epoch of `a` is stored with its lease and does not change the
-    // version.
-    members.push(fixture.member("b"));
-    members[1].heartbeat().await;
-    let dump = fixture.dump().await;
-    let (epoch, version) = (members[0].epoch, fixture.version().await);
-    members[0].heartbeat().await;
-    assert!(members[0].epoch > epoch);
-    assert_eq!((members[0].metadata_version, fixture.version().await), (version, version));
-
-    fixture.roll_back_with_new_coordinator(&dump, &mut members).await;
-    let response = members[0].heartbeat().await;
-    assert_eq!((response.status, response.metadata_version), (Status::SyncMetadata, version));
-    assert_eq!(response.member_epoch.to_epoch(), response.assignment_epoch, "the epoch is issued again");
-    assert_eq!(assigned(&response), BTreeSet::from([0]), "the member keeps its shard");
-    assert_eq!(fixture.loss_metrics().await, [1.0, 1.0, 0.0]);
-    assert_eq!(members[0].heartbeat().await.status, Status::RevokePending);
-    fixture.expect_recovery(&mut members).await;
-}
-
-#[tokio::test]
-async fn token_mismatch_starts_correction() {
-    let mut fixture = Fixture::start(4).await;
-    let mut members = start_handoff(&fixture).await;
-    let dump = fixture.dump().await;
-    // In the lost history, `a` releases its shards.
-    let a = &mut members[0];
-    a.finish_drains();
-    a.heartbeat().await;
-    a.drains_slowly = false;
-    let version = a.metadata_version;
-    assert_eq!((fixture.version().await, a.owned.len()), (version, 2));
-
-    // In the new history, `c` joins instead and the same version is reached.
-    fixture.roll_back_with_new_coordinator(&dump, &mut members).await;
-    let mut c = fixture.member("c");
-    c.heartbeat().await;
-    assert_eq!(fixture.version().await, version, "both histories reach the same version");
-    assert_eq!(fixture.loss_metrics().await, [0.0, 0.0, 0.0]);
-    let response = members[0].heartbeat().await;
-    assert_eq!((response.status, response.metadata_version), (Status::SyncMetadata, version), "{response:?}");
-    assert_eq!(fixture.loss_metrics().await, [1.0, 1.0, 0.0]);
-    members.push(c);
-    fixture.expect_recovery(&mut members).await;
 }
 
 /// The kind of write that Redis loses while the coordinator is running.

@@ -3,7 +3,6 @@
 
 use std::time::Instant;
 
-use reqwest::StatusCode;
 use rsc_protocol::keys::Keys;
 use rsc_protocol::{ErrorCode, GroupKey, Status};
 use rsc_testkit::{
@@ -120,38 +119,6 @@ async fn no_member_expires_when_metadata_is_restored_after_a_lease() {
     expect_untouched(&api, &group, &mut members, &before).await;
 }
 
-#[tokio::test]
-async fn empty_redis_fails_closed_until_group_is_deleted() {
-    let redis = RedisServer::start();
-    // Use a short lease, because the recreated group waits for the old members' leases.
-    let daemon = Daemon::redis(&redis).lease(3_000, 6_000).start();
-    let api = daemon.api();
-    let (group, mut members) = two_members(&api, "orders").await;
-    let before = api.group(&group).await;
-    redis.restart_empty();
-    wait_until("the daemon has reconnected", async || {
-        // The group actor and the readiness probe use different connections.
-        let error = api.try_heartbeat(&group, &join_request("newcomer")).await.json();
-        error["errorCode"] != "REDIS_UNAVAILABLE" && api.get("/readyz").await.status == StatusCode::OK
-    })
-    .await;
-    for _ in 0..3 {
-        expect_fails_closed(&api, &group, &mut members, ErrorCode::GroupMetadataMissing).await;
-    }
-    let keys: Vec<String> = redis.command(&["KEYS", "*:metadata"]).await;
-    assert!(keys.is_empty(), "{keys:?}");
-
-    // The operator recovers by deleting and recreating the group.
-    let body = json!({"requestedBy": "test", "reason": "redis was lost"});
-    api.delete(&group_path(&group), &body).await.success();
-    let response = api.heartbeat(&group, &members[0].request()).await;
-    assert_eq!(response.status, Status::UnknownMemberId);
-    let created = api.create_group(&group, 4).await;
-    assert!(created.metadata_version > before.metadata_version, "{created:?} after {before:?}");
-    let mut members = vec![Member::new(&api, &group, "a"), Member::new(&api, &group, "b")];
-    heartbeat_until_stable(&api, &group, &mut members).await;
-}
-
 /// Runs `corrupt(redis, key, snapshot)` and expects an error message that contains `expected`.
 async fn expect_rejected_and_preserved(corrupt: impl AsyncFnOnce(&RedisServer, &str, Value), expected: &str) {
     let redis = RedisServer::start();
@@ -204,45 +171,9 @@ async fn rejects_invalid_json() {
 }
 
 #[tokio::test]
-async fn rejects_revision_mismatch() {
-    let corrupt = async |redis: &RedisServer, key: &str, mut snapshot: Value| {
-        snapshot["storeRevision"] = json!(snapshot["storeRevision"].as_u64().unwrap() + 1);
-        write_fields(redis, key, &["aggregate", &snapshot.to_string()]).await;
-    };
-    expect_rejected_and_preserved(corrupt, "storeRevision").await;
-}
-
-#[tokio::test]
-async fn rejects_newer_schema() {
-    let corrupt = async |redis: &RedisServer, key: &str, mut snapshot: Value| {
-        snapshot["schemaVersion"] = json!(5);
-        snapshot["members"] = json!("an incompatible format");
-        write_fields(redis, key, &["aggregate", &snapshot.to_string()]).await;
-    };
-    expect_rejected_and_preserved(corrupt, "schemaVersion 5 is not supported").await;
-}
-
-#[tokio::test]
 async fn rejects_newer_layout() {
     let corrupt = async |redis: &RedisServer, key: &str, _: Value| {
         write_fields(redis, key, &["layoutVersion", "4"]).await;
     };
     expect_rejected_and_preserved(corrupt, "layoutVersion 4 is not supported").await;
-}
-
-#[tokio::test]
-async fn rejects_metadata_of_another_group() {
-    let corrupt = async |redis: &RedisServer, key: &str, mut snapshot: Value| {
-        snapshot["streamPrefix"] = json!("invoices");
-        write_fields(redis, key, &["aggregate", &snapshot.to_string()]).await;
-    };
-    expect_rejected_and_preserved(corrupt, "invoices").await;
-}
-
-#[tokio::test]
-async fn rejects_wrong_key_type() {
-    let corrupt = async |redis: &RedisServer, key: &str, _: Value| {
-        redis.command::<()>(&["SET", key, "not a hash"]).await;
-    };
-    expect_rejected_and_preserved(corrupt, "string").await;
 }

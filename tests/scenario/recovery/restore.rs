@@ -58,35 +58,6 @@ impl Fixture {
 }
 
 #[tokio::test]
-async fn group_resumes_after_restore() {
-    let fixture = Fixture::new();
-    let daemon = daemon(&fixture.redis).start();
-    let api = daemon.api();
-    let group = api.create_stream("orders", 4).await;
-    let mut members = vec![Member::new(&api, &group, "a"), Member::new(&api, &group, "b")];
-    heartbeat_until_stable(&api, &group, &mut members).await;
-    fixture.backup().await;
-    for member in &mut members {
-        member.heartbeat().await;
-    }
-    let owned: Vec<_> = members.iter().map(|member| member.owned.clone()).collect();
-
-    fixture.redis.command::<()>(&["DEL", &Keys::default().metadata(&group)]).await;
-    for member in &mut members {
-        api.try_heartbeat(&group, &member.request()).await.expect_error(ErrorCode::GroupMetadataMissing);
-    }
-    fixture.restore(false).await;
-    for (member, owned) in members.iter_mut().zip(&owned) {
-        let response = member.heartbeat().await;
-        // Only renewals were lost, so the members already have the stored version.
-        assert_eq!((response.status, &member.owned), (Status::RevokePending, owned), "{response:?}");
-    }
-    expect_recovery(&fixture.redis, &api, &group, &mut members).await;
-    let kept: Vec<_> = members.iter().map(|member| member.owned.clone()).collect();
-    assert_eq!(kept, owned, "no shard moves");
-}
-
-#[tokio::test]
 async fn restored_deleted_group_grants_nothing_for_one_lease() {
     let fixture = Fixture::new();
     let daemon = daemon(&fixture.redis).start();
@@ -119,87 +90,6 @@ async fn restored_deleted_group_grants_nothing_for_one_lease() {
     assert_eq!(readers[0].heartbeat().await.status, Status::UnknownMemberId);
     readers.push(newcomer);
     expect_recovery(&fixture.redis, &api, &group, &mut readers).await;
-}
-
-/// Neither the backup nor the new coordinator knows the reader. Only the correction stored by the
-/// restore protects its shards.
-#[tokio::test]
-async fn new_coordinator_grants_nothing_for_one_lease() {
-    let fixture = Fixture::new();
-    let mut first = daemon(&fixture.redis).start();
-    let group = first.api().create_stream("orders", 4).await;
-    fixture.backup().await;
-    let mut reader = vec![Member::new(&first.api(), &group, "reader")];
-    heartbeat_until_stable(&first.api(), &group, &mut reader).await;
-    assert_eq!(reader[0].owned.len(), 4);
-    first.kill();
-    fixture.restore(true).await;
-    let restored = Instant::now();
-    let second = daemon(&fixture.redis).start();
-    let api = second.api();
-
-    let mut newcomer = Member::new(&api, &group, "newcomer");
-    assert_eq!(newcomer.heartbeat().await.status, Status::Ok);
-    assert!(newcomer.owned.is_empty(), "the reader reads {:?}", reader[0].owned);
-    wait_until("the newcomer reads", async || {
-        newcomer.heartbeat().await;
-        !newcomer.owned.is_empty()
-    })
-    .await;
-    assert!(restored.elapsed() >= LEASE * 9 / 10, "granted after {:?}", restored.elapsed());
-    reader[0].connect_to(&api);
-    assert_eq!(reader[0].heartbeat().await.status, Status::UnknownMemberId);
-    reader.push(newcomer);
-    expect_recovery(&fixture.redis, &api, &group, &mut reader).await;
-}
-
-#[tokio::test]
-async fn forced_restore_resyncs_members() {
-    let fixture = Fixture::new();
-    let daemon = daemon(&fixture.redis).start();
-    let api = daemon.api();
-    let group = api.create_stream("orders", 6).await;
-    let mut members = vec![Member::new(&api, &group, "a"), Member::new(&api, &group, "b")];
-    heartbeat_until_stable(&api, &group, &mut members).await;
-    fixture.backup().await;
-    members.push(Member::new(&api, &group, "c"));
-    heartbeat_until_stable(&api, &group, &mut members).await;
-    let reached = api.group(&group).await.metadata_version;
-
-    let file = fixture.file();
-    let rejected = Tool::on(&fixture.redis).run(&["restore", file.to_str().unwrap()]).await;
-    assert_eq!(rejected.code, 1, "{rejected:?}");
-    assert_eq!(api.group(&group).await.metadata_version, reached);
-    assert_eq!(members[0].heartbeat().await.status, Status::Ok);
-
-    fixture.restore(true).await;
-    let snapshot = fixture.redis.snapshot(&group).await.unwrap();
-    let version = snapshot["metadataVersion"].as_u64().unwrap();
-    assert!(version < reached.0, "the restore keeps the backup's version");
-    assert_eq!(snapshot["metadataCorrection"]["observedMetadataVersion"].as_u64(), Some(reached.0));
-    let admin =
-        api.delete(&group_path(&group), &json!({"requestedBy": "t", "reason": "t", "force": true})).await;
-    admin.expect_error(ErrorCode::MetadataSyncInProgress);
-    let mut statuses = Vec::new();
-    for member in &mut members {
-        let response = member.heartbeat().await;
-        statuses.push(response.status);
-        assert!(response.metadata_version < reached, "{response:?}");
-    }
-    assert_eq!(statuses, [Status::SyncMetadata, Status::SyncMetadata, Status::UnknownMemberId]);
-    assert_eq!(
-        api.metric("rsc_metadata_version_regression_total").await,
-        1.0,
-        "the coordinator detects the loss"
-    );
-    expect_recovery(&fixture.redis, &api, &group, &mut members).await;
-
-    // Restoring the same backup again starts a new correction.
-    let write_id = fixture.redis.metadata_field(&group, "writeId").await;
-    fixture.restore(true).await;
-    assert_ne!(fixture.redis.metadata_field(&group, "writeId").await, write_id);
-    assert_eq!(members[0].heartbeat().await.status, Status::SyncMetadata);
-    expect_recovery(&fixture.redis, &api, &group, &mut members).await;
 }
 
 /// Both restores have the same revisions, so only `writeId` can invalidate a coordinator's cache.

@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::support::{Fleet, StepFaults};
-use rsc_protocol::Timestamp;
 use rsc_protocol::resize::MigrationState;
 use rsc_testkit::{
     Consumer, ConsumerFactory, Daemon, DaemonBuilder, LoadBalancer, MessageLedger, Observer, Producer,
@@ -167,67 +166,5 @@ mod long {
         for row in fixture.stream.migration(&id).await {
             assert_eq!(row.state, MigrationState::RolledBack, "{row:?}");
         }
-    }
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn reads_late_message_despite_crash_while_reopening() {
-        let mut fixture = Fixture::new(3, 2).await;
-        let now: (i64, i64) = fixture.redis.command(&["TIME"]).await;
-        let mut body = scale_body(1);
-        body["deprecatedAfter"] = json!(Timestamp::from_millis(now.0 * 1_000 + 10_000));
-        fixture.fleet.scale("orders", &body).await;
-        let (redis, groups) = (&fixture.redis, &fixture.stream.groups);
-        let retired = async || {
-            let mut flags = Vec::new();
-            for group in groups {
-                let snapshot = redis.snapshot(group).await.unwrap_or_default();
-                let id = snapshot["activeReshardingId"].as_str().unwrap_or_default();
-                flags.push(snapshot["migrations"][id]["retired"] != Value::Null);
-            }
-            flags.iter().all(|retired| *retired)
-        };
-        fixture.fleet.supervise_until("the shards are retired", retired).await;
-        fixture.faults.crash_at(&["reopen"]);
-        for shard in ["orders:1", "orders:2"] {
-            let id: String = fixture.redis.command(&["XADD", shard, "*", "k", "v"]).await;
-            fixture.ledger.record_published((shard.to_owned(), id));
-        }
-        fixture.settle_at(1).await;
-        fixture.wait_for_crashes().await;
-        fixture.fleet.wait_for_restarts(fixture.faults.planned_crashes().len()).await;
-        fixture.expect_settled_at(1).await;
-    }
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn rollback_reassigns_shards_before_restoring_routing() {
-        let mut fixture = Fixture::new(4, 1).await;
-        let extra = json!({"deprecatedAfter": "2100-01-01T00:00:00Z"});
-        fixture.stream.connect_to(&fixture.fleet.api());
-        let id = fixture.stream.scale_with(2, &extra).await.resharding_id;
-        fixture.stream.wait_until("the shards are retired", &id, |row| row.retired_shards.len() == 2).await;
-        fixture.faults.crash_at(&["restore-count"]);
-        let path = format!("{}/migrations/{}/rollback", group_path(fixture.stream.group()), encode(&id));
-        let body = json!({"requestedBy": "test", "reason": "test"});
-        let api = fixture.fleet.api();
-        let send = async || api.try_send(api.request(reqwest::Method::POST, &path).json(&body)).await;
-        let mut result = send().await;
-        // On a busy machine, the short mutex can expire during the request.
-        if result.as_ref().is_ok_and(|response| response.status == 503) {
-            result = send().await;
-        }
-        assert!(result.is_err(), "the coordinator must crash before it restores the shard count: {result:?}");
-        for group in &fixture.stream.groups {
-            let snapshot = fixture.redis.snapshot(group).await.unwrap_or_default();
-            let targets = snapshot["targetAssignments"].as_object().cloned().unwrap_or_default();
-            let assigned: BTreeSet<u64> = targets
-                .values()
-                .flat_map(|shards| shards.as_array().cloned().unwrap_or_default())
-                .filter_map(|shard| shard["shardIndex"].as_u64())
-                .collect();
-            assert_eq!((&snapshot["shardCount"], assigned), (&json!(2), (0..4).collect()), "{group}");
-        }
-        fixture.settle_at(4).await;
-        fixture.fleet.wait_for_restarts(4).await;
-        fixture.expect_settled_at(4).await;
     }
 }

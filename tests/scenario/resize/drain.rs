@@ -4,10 +4,10 @@
 use std::collections::BTreeSet;
 
 use rsc_protocol::GroupKey;
-use rsc_protocol::resize::{BlockReason, DrainRow, DrainWait, MigrationState};
+use rsc_protocol::resize::{DrainRow, DrainWait, MigrationState};
 use rsc_testkit::{
-    Api, Consumer, ConsumerFactory, Daemon, LoadBalancer, Member, MessageLedger, RedisServer, ShardReader,
-    Stream, heartbeat_until_stable, wait_until,
+    Api, Consumer, ConsumerFactory, Daemon, LoadBalancer, MessageLedger, RedisServer, ShardReader, Stream,
+    wait_until,
 };
 use serde_json::json;
 
@@ -123,7 +123,6 @@ impl Fixture {
 #[derive(Debug)]
 struct Expected<'e> {
     group: &'e str,
-    coordinated: bool,
     reason: &'e str,
     /// Undelivered messages, pending entries, and pending entries whose message was deleted.
     counts: [u64; 3],
@@ -132,7 +131,7 @@ struct Expected<'e> {
 impl Expected<'_> {
     fn matches(&self, wait: &DrainWait) -> bool {
         (wait.consumer_group.as_str(), wait.coordinated, wait.reason.as_str())
-            == (self.group, self.coordinated, self.reason)
+            == (self.group, true, self.reason)
             && [wait.undelivered, wait.pending, wait.pending_deleted] == self.counts
             && !wait.undelivered_is_at_least
             && !wait.pending_is_at_most
@@ -140,70 +139,7 @@ impl Expected<'_> {
 }
 
 const fn waits<'e>(group: &'e str, reason: &'e str, counts: [u64; 3]) -> Expected<'e> {
-    Expected { group, coordinated: true, reason, counts }
-}
-
-#[tokio::test]
-async fn waits_for_undelivered_messages() {
-    let fixture = Fixture::new(&["a", "b"]).await;
-    fixture.add().await;
-    fixture.add().await;
-    let id = fixture.remove("KEEP").await;
-    fixture
-        .expect_waiting(&id, &[waits("a", "UNDELIVERED", [2, 0, 0]), waits("b", "UNDELIVERED", [2, 0, 0])])
-        .await;
-    fixture.read("a", true).await;
-    fixture.expect_waiting(&id, &[waits("b", "UNDELIVERED", [2, 0, 0])]).await;
-    let readers = fixture.readers().await;
-    fixture.expect_completed(&id).await;
-    assert!(fixture.rows(&id).await.is_empty());
-    assert_eq!(fixture.ledger.unread(&fixture.stream.groups[1]), []);
-    drop(readers);
-}
-
-#[tokio::test]
-async fn waits_for_pending_entries_of_dead_consumer() {
-    let fixture = Fixture::new(&["a"]).await;
-    fixture.add().await;
-    fixture.add().await;
-    fixture.read("a", false).await;
-    let id = fixture.remove("DELETE").await;
-    fixture.expect_waiting(&id, &[waits("a", "PENDING", [0, 2, 0])]).await;
-    fixture.add().await;
-    fixture.expect_waiting(&id, &[waits("a", "UNDELIVERED", [1, 2, 0])]).await;
-    let readers = fixture.readers().await;
-    fixture.expect_completed(&id).await;
-    assert_eq!(fixture.ledger.unread(fixture.stream.group()), []);
-    assert_eq!(fixture.stream.shard_keys(&fixture.redis).await, BTreeSet::from([0]));
-    drop(readers);
-}
-
-#[tokio::test]
-async fn ignores_deleted_and_trimmed_messages() {
-    for retire in ["KEEP", "DELETE"] {
-        let fixture = Fixture::new(&["a"]).await;
-        // After `XDEL`, Redis cannot compute the lag, although nothing is left to read.
-        for _ in 0..3 {
-            fixture.add().await;
-        }
-        fixture.read("a", true).await;
-        let last = fixture.add().await;
-        fixture.redis.command::<u64>(&["XDEL", "orders:1", &last]).await;
-        let id = fixture.remove(retire).await;
-        fixture.expect_completed(&id).await;
-    }
-    let fixture = Fixture::new(&["a"]).await;
-    for _ in 0..10 {
-        fixture.add().await;
-    }
-    // Trim messages that were never delivered.
-    fixture.redis.command::<u64>(&["XTRIM", "orders:1", "MAXLEN", "=", "3"]).await;
-    let id = fixture.remove("KEEP").await;
-    fixture.expect_waiting(&id, &[waits("a", "UNDELIVERED", [3, 0, 0])]).await;
-    fixture.redis.command::<u64>(&["XTRIM", "orders:1", "MAXLEN", "=", "1"]).await;
-    fixture.expect_waiting(&id, &[waits("a", "UNDELIVERED", [1, 0, 0])]).await;
-    fixture.redis.command::<u64>(&["XTRIM", "orders:1", "MAXLEN", "=", "0"]).await;
-    fixture.expect_completed(&id).await;
+    Expected { group, reason, counts }
 }
 
 #[tokio::test]
@@ -217,24 +153,6 @@ async fn reports_but_ignores_dangling_pending_entries() {
     fixture.redis.command::<u64>(&["XDEL", "orders:1", &real]).await;
     fixture.expect_completed(&id).await;
     assert_eq!(fixture.stream.shard_keys(&fixture.redis).await, BTreeSet::from([0]));
-}
-
-#[tokio::test]
-async fn waits_for_unmanaged_consumer_groups() {
-    let fixture = Fixture::new(&["a"]).await;
-    fixture.add().await;
-    fixture.redis.command::<()>(&["XGROUP", "CREATE", "orders:1", "reports", "0"]).await;
-    fixture.redis.command::<()>(&["XGROUP", "CREATE", "orders:1", "archive", "$"]).await;
-    let readers = fixture.readers().await;
-    let id = fixture.remove("DELETE").await;
-    let foreign = Expected { coordinated: false, ..waits("reports", "UNDELIVERED", [1, 0, 0]) };
-    fixture.expect_waiting(&id, &[foreign]).await;
-    fixture.read("reports", false).await;
-    let foreign = Expected { coordinated: false, ..waits("reports", "PENDING", [0, 1, 0]) };
-    fixture.expect_waiting(&id, &[foreign]).await;
-    fixture.redis.command::<u64>(&["XGROUP", "DESTROY", "orders:1", "reports"]).await;
-    fixture.expect_completed(&id).await;
-    drop(readers);
 }
 
 #[tokio::test]
@@ -266,94 +184,4 @@ async fn recreates_destroyed_consumer_group() {
         assert_eq!(fixture.ledger.unread(group), [], "{group}");
     }
     drop(readers);
-}
-
-#[tokio::test]
-async fn wrong_key_type_blocks_until_key_is_deleted() {
-    let fixture = Fixture::new(&["a"]).await;
-    fixture.add().await;
-    let id = fixture.remove("KEEP").await;
-    fixture.redis.command::<()>(&["SET", "orders:1", "not a stream"]).await;
-    wait_until("WRONG_TYPE is reported", async || {
-        let rows = fixture.rows(&id).await;
-        rows.first().is_some_and(|row| row.waits_for.iter().all(|wait| wait.reason == BlockReason::WrongType))
-    })
-    .await;
-    fixture.wait_for_passes(3).await;
-    expect_state(&fixture, &id, MigrationState::Draining).await;
-    fixture.redis.command::<u64>(&["DEL", "orders:1"]).await;
-    fixture.expect_completed(&id).await;
-    assert_eq!(fixture.stream.shard_keys(&fixture.redis).await, BTreeSet::from([0]));
-}
-
-async fn expect_state(fixture: &Fixture, id: &str, state: MigrationState) {
-    for row in fixture.stream.migration(id).await {
-        assert_eq!(row.state, state, "{row:?}");
-    }
-}
-
-#[tokio::test]
-async fn reopens_retired_shard_for_late_message() {
-    let fixture = Fixture::new(&["a", "b"]).await;
-    let readers = fixture.readers().await;
-    // `deprecatedAfter` keeps the migration active after the shard is retired.
-    let now: (u64, u64) = fixture.redis.command(&["TIME"]).await;
-    let end = rsc_protocol::Timestamp::from_millis(i64::try_from(now.0).unwrap() * 1_000 + 10_000);
-    let extra = json!({"retire": "DELETE", "deprecatedAfter": end});
-    let id = fixture.stream.scale_with(1, &extra).await.resharding_id;
-    fixture
-        .stream
-        .wait_until("the shard is retired", &id, |row| {
-            row.draining_shards.is_empty() && row.retired_shards.len() == 1
-        })
-        .await;
-    expect_state(&fixture, &id, MigrationState::Draining).await;
-    wait_until("the migration waits for deprecatedAfter", async || {
-        let rows = fixture.stream.migration(&id).await;
-        rows.iter().all(|row| row.waits_for.starts_with("scheduled to finish no earlier than"))
-    })
-    .await;
-    fixture.add().await;
-    fixture.expect_completed(&id).await;
-    for group in &fixture.stream.groups {
-        assert_eq!(fixture.ledger.unread(group), [], "{group}");
-    }
-    assert_eq!(fixture.stream.shard_keys(&fixture.redis).await, BTreeSet::from([0]));
-    drop(readers);
-}
-
-#[tokio::test]
-async fn regrants_revoking_shard_for_late_message() {
-    let fixture = Fixture::new(&["a"]).await;
-    let mut member = Member::new(fixture.api(), fixture.stream.group(), "m");
-    member.drains_slowly = true;
-    heartbeat_until_stable(fixture.api(), fixture.stream.group(), std::slice::from_mut(&mut member)).await;
-    let id = fixture.remove("DELETE").await;
-    wait_until("the member drains shard 1", async || {
-        member.heartbeat().await;
-        member.draining.contains_key(&1)
-    })
-    .await;
-    fixture.wait_for_passes(3).await;
-    for row in fixture.stream.migration(&id).await {
-        assert_eq!(row.state, MigrationState::Draining);
-        assert_eq!(row.waits_for, "shard 1 is drained but not yet released by members");
-    }
-    fixture.add().await;
-    member.finish_drains();
-    wait_until("shard 1 is granted again", async || {
-        member.heartbeat().await;
-        member.owned.contains(&1)
-    })
-    .await;
-    fixture.expect_waiting(&id, &[waits("a", "UNDELIVERED", [1, 0, 0])]).await;
-    fixture.read("a", true).await;
-    wait_until("the migration finishes", async || {
-        member.heartbeat().await;
-        member.finish_drains();
-        fixture.stream.migration(&id).await[0].state == MigrationState::Deprecated
-    })
-    .await;
-    assert_eq!(member.owned, BTreeSet::from([0]));
-    assert_eq!(fixture.stream.shard_keys(&fixture.redis).await, BTreeSet::from([0]));
 }

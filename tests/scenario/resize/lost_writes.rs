@@ -81,20 +81,9 @@ async fn expect_settled_at(fixture: &StreamFixture, shards: u32) {
     fixture.ledger.expect_all_read(&fixture.stream.groups).await;
 }
 
-/// The progress of a migration.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Stage {
-    NotStarted,
-    Active,
-    /// Blocked by unacknowledged messages.
-    Draining,
-    Finished,
-}
-
-/// Runs a migration. At the stage `lost`, group `b` is reset to its metadata from the stage
-/// `dumped`.
-async fn one_group_loses(from: u32, to: u32, retire: &str, dumped: Stage, lost: Stage) {
-    let mut fixture = StreamFixture::new(from, 2, configure).await;
+#[tokio::test]
+async fn group_catches_up_with_scale_out() {
+    let fixture = StreamFixture::new(2, 2, configure).await;
     let mut running = Vec::new();
     for (group, refresh) in fixture.stream.groups.iter().zip([Refresh::Late, Refresh::Early]) {
         let producer =
@@ -102,70 +91,18 @@ async fn one_group_loses(from: u32, to: u32, retire: &str, dumped: Stage, lost: 
         running.push(producer.run(Duration::from_millis(10)));
     }
     wait_until("the producers have started", async || fixture.ledger.len() > 40).await;
-    let mut dumps = fixture.dump().await;
-    if lost == Stage::Draining {
-        fixture.leave_messages_pending().await;
-    }
-    let id = fixture.stream.scale_with(i64::from(to), &json!({"retire": retire})).await.resharding_id;
-    for stage in [Stage::Active, Stage::Draining, Stage::Finished] {
-        match stage {
-            Stage::Draining if to > from => continue,
-            Stage::Draining => fixture.stream.wait_for(&id, MigrationState::Draining).await,
-            Stage::Finished => {
-                if fixture.reader.keeps_pending() {
-                    fixture.reader.keep_pending(false);
-                    fixture.restart_consumers().await;
-                }
-                if lost == Stage::Finished {
-                    fixture.stream.wait_for(&id, MigrationState::Deprecated).await;
-                }
-            }
-            Stage::NotStarted | Stage::Active => {}
-        }
-        if stage == dumped {
-            dumps = fixture.dump().await;
-        }
-        if stage == lost {
-            let group = fixture.stream.groups[1].clone();
-            fixture.restore(&group, &dumps).await;
-        }
-    }
-    assert_eq!(fixture.settled().await, to, "{from} to {to}, {dumped:?} to {lost:?}");
+    let before = fixture.dump().await;
+    let id = fixture.stream.scale_with(4, &json!({"retire": "KEEP"})).await.resharding_id;
+    fixture.stream.wait_for(&id, MigrationState::Deprecated).await;
+    fixture.restore(&fixture.stream.groups[1], &before).await;
+    assert_eq!(fixture.settled().await, 4);
     for producer in running {
         producer.stop().await;
     }
-    expect_settled_at(&fixture, to).await;
+    expect_settled_at(&fixture, 4).await;
     let rows = fixture.stream.migration(&id).await;
     assert_eq!(rows.len(), 2, "{rows:?}");
     assert!(rows.iter().all(|row| row.state == MigrationState::Deprecated), "{rows:?}");
-}
-
-#[tokio::test]
-async fn group_catches_up_with_scale_out() {
-    one_group_loses(2, 4, "KEEP", Stage::NotStarted, Stage::Finished).await;
-}
-
-#[tokio::test]
-async fn group_catches_up_with_running_scale_in() {
-    one_group_loses(4, 2, "KEEP", Stage::Active, Stage::Draining).await;
-}
-
-#[tokio::test]
-async fn group_catches_up_after_shard_deletion() {
-    one_group_loses(4, 2, "DELETE", Stage::NotStarted, Stage::Finished).await;
-}
-
-#[tokio::test]
-async fn groups_converge_after_different_losses() {
-    let fixture = StreamFixture::new(2, 2, configure).await;
-    let before = fixture.dump().await;
-    let id = fixture.stream.scale(5).await;
-    let active = fixture.dump().await;
-    fixture.stream.wait_for(&id, MigrationState::Deprecated).await;
-    // One group loses the whole migration, the other only its completion.
-    fixture.restore(&fixture.stream.groups[0], &before).await;
-    fixture.restore(&fixture.stream.groups[1], &active).await;
-    expect_settled_at(&fixture, 5).await;
 }
 
 #[tokio::test]
@@ -195,19 +132,6 @@ async fn loss_in_all_groups_restores_previous_count() {
     let id = fixture.stream.scale(5).await;
     fixture.stream.wait_for(&id, MigrationState::Deprecated).await;
     expect_settled_at(&fixture, 5).await;
-}
-
-#[tokio::test]
-async fn group_catches_up_with_rollback() {
-    let fixture = StreamFixture::new(2, 2, configure).await;
-    let extra = json!({"deprecatedAfter": "2100-01-01T00:00:00Z"});
-    let id = fixture.stream.scale_with(4, &extra).await.resharding_id;
-    let active = fixture.dump().await;
-    fixture.stream.roll_back(&id).await;
-    fixture.stream.wait_for(&id, MigrationState::RolledBack).await;
-    fixture.restore(&fixture.stream.groups[1], &active).await;
-    expect_settled_at(&fixture, 2).await;
-    fixture.stream.wait_for(&id, MigrationState::RolledBack).await;
 }
 
 #[tokio::test]

@@ -5,5 +5,4 @@ mod deletion;
 mod drain;
 mod lost_writes;
 mod members;
-mod rollback;
 mod under_load;

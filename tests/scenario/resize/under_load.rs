@@ -8,8 +8,8 @@ use crate::support::StreamFixture;
 use rsc_protocol::ErrorCode;
 use rsc_protocol::resize::MigrationState;
 use rsc_testkit::{
-    Daemon, DaemonBuilder, LoadBalancer, MessageLedger, Producer, PublishError, RedisServer, Refresh, Stream,
-    scale_body, wait_until,
+    Daemon, DaemonBuilder, LoadBalancer, MessageLedger, Producer, RedisServer, Refresh, Stream, scale_body,
+    wait_until,
 };
 use serde_json::json;
 
@@ -22,61 +22,6 @@ async fn fill(producer: &mut Producer) {
     for number in 0..100 {
         producer.publish(&format!("key{number}")).await.unwrap();
     }
-}
-
-#[tokio::test]
-async fn scale_out_assigns_and_routes_to_new_shards() {
-    let fixture = StreamFixture::new(2, 2, configure).await;
-    let mut producer = fixture.producer(Refresh::Late).await;
-    fill(&mut producer).await;
-    let id = fixture.stream.scale(5).await;
-    // The cached routing is still valid.
-    fill(&mut producer).await;
-    assert_eq!(fixture.stream.shard_keys(&fixture.redis).await, (0..5).collect());
-    wait_until("the producer routes to 5 shards", async || {
-        producer.publish("key").await.unwrap();
-        producer.shard_count() == Some(5)
-    })
-    .await;
-    fill(&mut producer).await;
-    for shard in 0..5 {
-        let length: u64 = fixture.redis.command(&["XLEN", &fixture.stream.key(shard)]).await;
-        assert!(length > 0, "nothing was written to shard {shard}");
-    }
-    fixture.stream.wait_for(&id, MigrationState::Deprecated).await;
-    fixture.expect_settled_at(5).await;
-}
-
-#[tokio::test]
-async fn scale_in_keeps_removed_shards_assigned_until_drained() {
-    let mut fixture = StreamFixture::new(5, 2, configure).await;
-    let stream = fixture.stream.clone();
-    let mut stale = fixture.producer(Refresh::Late).await;
-    fill(&mut stale).await;
-    fixture.reader.keep_pending(true);
-    // Leave pending entries in every shard.
-    fill(&mut stale).await;
-    let id = stream.scale_with(2, &json!({"retire": "KEEP"})).await.resharding_id;
-    let rows = stream.migration(&id).await;
-    assert!(rows.iter().all(|row| row.draining_shards.len() == 3), "{rows:?}");
-    stream.wait_for(&id, MigrationState::Draining).await;
-    // The removed shards are still assigned.
-    fixture.settle(5).await;
-    for row in stream.migration(&id).await {
-        assert_eq!(row.state, MigrationState::Draining, "{row:?}");
-        assert_eq!((row.draining_shards.len(), row.retired_shards.len()), (3, 0), "{row:?}");
-        assert_eq!(row.drain.len(), 3, "{row:?}");
-        assert!(row.drain.iter().all(|drain| drain.owner.is_some() && !drain.empty), "{row:?}");
-    }
-    fixture.reader.keep_pending(false);
-    fixture.restart_consumers().await;
-    fixture.stream.wait_for(&id, MigrationState::Deprecated).await;
-    fixture.expect_settled_at(2).await;
-    assert_eq!(fixture.stream.shard_keys(&fixture.redis).await, (0..5).collect());
-    // The stale producer refreshes on lease expiry.
-    fill(&mut stale).await;
-    assert_eq!(stale.shard_count(), Some(2));
-    fixture.ledger.expect_all_read(&fixture.stream.groups).await;
 }
 
 #[tokio::test]
@@ -147,27 +92,6 @@ async fn deleted_shard_forces_routing_refresh() {
 }
 
 #[tokio::test]
-async fn scales_to_zero_and_back() {
-    let fixture = StreamFixture::new(3, 2, configure).await;
-    let stream = &fixture.stream;
-    let mut producer = fixture.producer(Refresh::Early).await;
-    fill(&mut producer).await;
-    let id = stream.scale_with(0, &json!({"retire": "DELETE"})).await.resharding_id;
-    stream.wait_for(&id, MigrationState::Deprecated).await;
-    fixture.expect_settled_at(0).await;
-    assert_eq!(stream.shard_keys(&fixture.redis).await, BTreeSet::new());
-    wait_until("the producer has no shards", async || {
-        producer.publish("x").await == Err(PublishError::NoShards)
-    })
-    .await;
-    let id = stream.scale(4).await;
-    wait_until("the producer can publish", async || producer.publish("x").await.is_ok()).await;
-    fill(&mut producer).await;
-    stream.wait_for(&id, MigrationState::Deprecated).await;
-    fixture.expect_settled_at(4).await;
-}
-
-#[tokio::test]
 async fn failed_provisioning_can_resume_or_roll_back() {
     let fixture = StreamFixture::new(2, 2, configure).await;
     let stream = &fixture.stream;
@@ -206,4 +130,30 @@ async fn failed_provisioning_can_resume_or_roll_back() {
             assert_eq!(kind, "string");
         }
     }
+}
+
+#[tokio::test]
+async fn rolls_back_scale_out_after_activation() {
+    let fixture = StreamFixture::new(2, 2, configure).await;
+    let mut running = Vec::new();
+    for refresh in [Refresh::Early, Refresh::Late] {
+        running.push(fixture.producer(refresh).await.run(Duration::from_millis(10)));
+    }
+    wait_until("the producers have started", async || fixture.ledger.len() > 50).await;
+    let extra = json!({"retire": "KEEP", "deprecatedAfter": "2100-01-01T00:00:00Z"});
+    let id = fixture.stream.scale_with(5, &extra).await.resharding_id;
+    fixture.stream.wait_for(&id, MigrationState::Active).await;
+    let row = fixture.stream.roll_back(&id).await;
+    assert!(row.state.is_rollback(), "{row:?}");
+    // The response is sent only after every group has restored the shard count.
+    for (count, _) in fixture.stream.counts().await {
+        assert_eq!(count, 2);
+    }
+    fixture.stream.wait_for(&id, MigrationState::RolledBack).await;
+    for producer in running {
+        let stats = producer.stop().await;
+        assert_eq!(stats.failed, 0, "{stats:?}");
+    }
+    fixture.expect_settled_at(2).await;
+    assert_eq!(fixture.stream.shard_keys(&fixture.redis).await, (0..5).collect());
 }

@@ -2,7 +2,7 @@
 
 use rsc_testkit::{
     Consumer, ConsumerFactory, Daemon, DaemonBuilder, LoadBalancer, MessageLedger, Producer, RedisServer,
-    Refresh, ShardReader, Stream, settle, wait_until,
+    Refresh, ShardReader, Stream, settle,
 };
 
 /// A stream with groups `a` and `b`, one coordinator, and consumers that read messages.
@@ -12,7 +12,6 @@ pub(crate) struct StreamFixture {
     pub(crate) stream: Stream,
     pub(crate) balancer: LoadBalancer,
     pub(crate) ledger: MessageLedger,
-    pub(crate) reader: ShardReader,
     /// The factory and running consumers of each group.
     pub(crate) factories: Vec<(ConsumerFactory, Vec<Consumer>)>,
 }
@@ -36,29 +35,11 @@ impl StreamFixture {
             settle(&daemon.api(), group, &consumers, shards as usize).await;
             factories.push((factory, consumers));
         }
-        StreamFixture { redis, _daemon: daemon, stream, balancer, ledger, reader, factories }
+        StreamFixture { redis, _daemon: daemon, stream, balancer, ledger, factories }
     }
 
     pub(crate) async fn producer(&self, refresh: Refresh) -> Producer {
         Producer::new(&self.redis, self.stream.group(), &self.balancer, &self.ledger, refresh).await
-    }
-
-    /// Stops acknowledging, and waits until the running producers have written to every shard.
-    pub(crate) async fn leave_messages_pending(&self) {
-        self.reader.keep_pending(true);
-        let before = self.ledger.len();
-        wait_until("more messages are published", async || self.ledger.len() > before + 60).await;
-    }
-
-    /// Restarts every consumer, which makes it claim the pending entries of its shards.
-    pub(crate) async fn restart_consumers(&mut self) {
-        for (factory, consumers) in &mut self.factories {
-            for consumer in std::mem::take(consumers) {
-                let name = consumer.id().to_owned();
-                consumer.leave().await;
-                consumers.push(factory.start(&name));
-            }
-        }
     }
 
     /// Waits until each shard has one reader in each group.

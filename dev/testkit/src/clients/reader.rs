@@ -1,8 +1,5 @@
 //! Reads and acknowledges the messages of a shard.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-
 use redis::aio::MultiplexedConnection;
 use redis::streams::{StreamAutoClaimReply, StreamId, StreamReadReply};
 use rsc_protocol::GroupKey;
@@ -19,23 +16,12 @@ const BATCH: usize = 500;
 pub struct ShardReader {
     redis: MultiplexedConnection,
     ledger: MessageLedger,
-    keeps_pending: Arc<AtomicBool>,
 }
 
 impl ShardReader {
     /// Connects to `redis`.
     pub async fn new(redis: &RedisServer, ledger: &MessageLedger) -> Self {
-        ShardReader { redis: redis.connection().await, ledger: ledger.clone(), keeps_pending: Arc::default() }
-    }
-
-    /// Sets whether messages are left unacknowledged, as if the handler were stuck.
-    pub fn keep_pending(&self, keeps_pending: bool) {
-        self.keeps_pending.store(keeps_pending, Ordering::SeqCst);
-    }
-
-    /// Returns whether messages are left unacknowledged.
-    pub fn keeps_pending(&self) -> bool {
-        self.keeps_pending.load(Ordering::SeqCst)
+        ShardReader { redis: redis.connection().await, ledger: ledger.clone() }
     }
 
     /// Reads and acknowledges one batch, after claiming pending entries if `claim_pending` is set.
@@ -60,7 +46,7 @@ impl ShardReader {
             Err(error) if error.code() == Some("NOGROUP") => return false,
             Err(error) => panic!("{key}: {error}"),
         }
-        if messages.is_empty() || self.keeps_pending() {
+        if messages.is_empty() {
             return true;
         }
         let mut acknowledge = redis::cmd("XACK");

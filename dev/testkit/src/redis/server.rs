@@ -199,12 +199,6 @@ impl RedisServer {
         self.start_again();
     }
 
-    /// Kills and restarts a server without persistence, which loses all data.
-    pub fn restart_empty(&self) {
-        self.kill();
-        self.start_again();
-    }
-
     fn signal(&self, signal: Signal) {
         kill_process(Pid::from_child(&self.child.lock()), signal).unwrap();
     }
