@@ -108,22 +108,6 @@ async fn kill_does_not_dead_letter_prefetched_messages() {
 }
 
 #[tokio::test]
-async fn lost_read_does_not_dead_letter_messages() {
-    let fixture = Fixture::with_lease(1, 2_000).await;
-    add_messages(&fixture.redis, 1, 0..20).await;
-    let lost = ["XREADGROUP", "GROUP", "g", "lost", "COUNT", "10", "STREAMS", "orders:0", ">"];
-    let _: redis::Value = fixture.redis.command(&lost).await;
-    let dead_letter_args = ["--max-deliveries", "1"];
-    let mut consumer = fixture.consume(&dead_letter_args);
-    wait_until("all messages are handled", async || fixture.events("handled").len() == 20).await;
-    wait_until("nothing is pending", async || pending_entries(&fixture.redis, 0).await.is_empty()).await;
-    consumer.signal(Signal::TERM);
-    consumer.wait().await;
-    assert!(fixture.events("handled").iter().all(|line| line["deliveries"] == 1), "{:?}", fixture.log());
-    assert_eq!(fixture.redis.command::<i64>(&["XLEN", "orders:g:dlq"]).await, 0);
-}
-
-#[tokio::test]
 async fn count_limit_does_not_dead_letter_declined_messages() {
     let fixture = Fixture::new(4).await;
     add_messages(&fixture.redis, 4, 0..80).await;

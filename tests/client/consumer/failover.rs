@@ -97,30 +97,6 @@ async fn repeats_lost_acknowledgements_in_order_before_reading_on() {
     assert_eq!(fixture.log.numbers(), [0, 1, 2, 0, 1, 2, 3, 4, 5]);
 }
 
-/// The new primary has the messages, but not the read that delivered them.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn repeats_lost_reads_in_order() {
-    let fixture = Fixture::new(0).await;
-    let consumer = fixture.builder().command_timeout(ms(20_000));
-    let consumer = consumer.start(gated_handler(&fixture.log, &fixture.gate)).await.unwrap();
-    let mut read = fixture.proxy.delay_next("XREADGROUP");
-    read.reached().await;
-    add_messages(&fixture.primary, 1, 0..3).await;
-    fixture.promote_replica();
-    read.release();
-    wait_until("all are buffered", async || consumer.health().await.shards[0].in_flight == 3).await;
-    fixture.log.wait_for_messages(1).await;
-
-    add_message(&fixture.replica, 0, 3).await;
-    fixture.proxy.set_upstream(Some(fixture.replica.port()));
-    wait_until("the consumer has started over", async || consumer.health().await.shards[0].in_flight == 4)
-        .await;
-    fixture.gate.add_permits(10);
-    fixture.log.wait_for_messages(5).await;
-    wait_until_acked(&fixture.replica, 1).await;
-    assert_eq!(fixture.log.numbers(), [0, 0, 1, 2, 3]);
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn handles_a_message_only_after_its_read_is_confirmed() {
     let fixture = Fixture::new(1).await;

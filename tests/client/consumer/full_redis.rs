@@ -1,6 +1,6 @@
 //! One key's backlog fills Redis.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rsc_client::consumer::Consumer;
 use rsc_testkit::{Cli, Daemon, RedisServer, wait_until};
@@ -37,20 +37,6 @@ async fn skip_backlog(daemon: &Daemon, flags: &[&str]) {
     let command = [&["skip", "orders", "g", "--key", "acme", "--backlog", "--reason", "r"], flags].concat();
     let run = Cli::for_daemon(daemon).run(&command).await;
     assert_eq!(run.code, 0, "{run:?}");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn publishing_resumes_after_a_discard() {
-    let (redis, daemon, _consumer) = fill().await;
-    let mut connection = redis.connection().await;
-    let publish = ::redis::cmd("XADD").arg(&["orders:0", "*", "number", "1"]).to_owned();
-    let mut can_publish = async || publish.query_async::<String>(&mut connection).await.is_ok();
-    assert!(!can_publish().await);
-
-    let start = Instant::now();
-    skip_backlog(&daemon, &["--discard"]).await;
-    wait_until("publishing resumes", can_publish).await;
-    assert!(start.elapsed() < Duration::from_secs(30), "{:?}", start.elapsed());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

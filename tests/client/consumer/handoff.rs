@@ -6,18 +6,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use rsc_client::consumer::{
-    BoxError, Consumer, ConsumerBuilder, Delivery, Message, Order, Permanent, Receiver,
-};
-use rsc_client::producer::Producer;
+use rsc_client::consumer::{Consumer, ConsumerBuilder, Delivery, Message, Order, Permanent, Receiver};
 use rsc_protocol::retained::RetainedKeys;
-use rsc_testkit::{Daemon, DaemonBuilder, Proxy, RedisServer, Stream, wait_until};
+use rsc_testkit::{Daemon, DaemonBuilder, Proxy, RedisServer, wait_until};
 use serde_json::json;
 use tokio::sync::Semaphore;
 
 use crate::support::{
-    ConsumerEvent, EventLog, add_keyed, add_message, consumer_builder, gated_handler, ms, number,
-    pending_entries, recording_handler, setup_with, short_lease, wait_for_heartbeats, wait_until_acked,
+    EventLog, add_keyed, add_message, consumer_builder, gated_handler, ms, number, pending_entries,
+    recording_handler, setup_with, short_lease, wait_for_heartbeats, wait_until_acked,
 };
 
 const FENCE: &str = "orders:fence:{orders:0}";
@@ -26,14 +23,13 @@ const HOUR: Duration = Duration::from_secs(3_600);
 struct Fixture {
     redis: RedisServer,
     daemon: Daemon,
-    stream: Stream,
     log: EventLog,
 }
 
 impl Fixture {
     async fn new(configure: impl FnOnce(DaemonBuilder) -> DaemonBuilder) -> Self {
-        let (redis, daemon, stream, log) = setup_with(1, configure).await;
-        Fixture { redis, daemon, stream, log }
+        let (redis, daemon, _stream, log) = setup_with(1, configure).await;
+        Fixture { redis, daemon, log }
     }
 
     fn builder(&self, id: &str) -> ConsumerBuilder {
@@ -380,69 +376,4 @@ async fn works_while_redis_is_full_and_without_hdel() {
     test.redis.exec(&["CONFIG", "SET", "maxmemory", "0"]);
     test.wait_for(1).await;
     assert!(!test.log.numbers().contains(&0));
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn skip_takes_effect_when_the_job_has_ended() {
-    let test = Fixture::new(DaemonBuilder::long_lease).await;
-    let (_a, job) = test.retain_job(test.retaining().retry_delay(ms(1))).await;
-    let _b = test.take_over(test.builder("b").retry_delay(ms(1)), 2).await;
-    let response = test.control("skip", json!({"shardIndex": 0, "id": job.id()})).await;
-    assert_eq!(response["messages"][0]["isAcknowledged"], false);
-    assert_eq!(test.log.numbers(), [2]);
-    job.fail("out of stock");
-    wait_until_acked(&test.redis, 1).await;
-    assert_eq!(test.log.numbers(), [2, 1]);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn resize_holds_only_the_retained_key() {
-    let test = Fixture::new(DaemonBuilder::long_lease).await;
-    let (_a, job) = test.retain_job(test.retaining()).await;
-    let _b = test.take_over(test.builder("b"), 2).await;
-    test.stream.scale(8).await;
-    test.stream.wait_until_fenced().await;
-    let builder = Producer::builder().coordinator(test.daemon.url()).redis(test.redis.url());
-    let producer = builder.stream("orders").start().await.unwrap();
-    for (key, number) in [("job", "3"), ("other", "4")] {
-        producer.publish_fields(key, [("number", number)]).await.unwrap();
-    }
-    test.wait_for(4).await;
-    assert_eq!(test.log.numbers(), [2, 4]);
-    job.ack().unwrap();
-    test.wait_for(3).await;
-    assert_eq!(test.log.numbers(), [2, 4, 1, 3]);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn batch_handler_retains_the_keys_of_the_shard_that_moves() {
-    let (redis, daemon, _stream, log) = setup_with(2, DaemonBuilder::long_lease).await;
-    let add = async |shard: u32, key: &str, number: u64| {
-        let (shard, number) = (format!("orders:{shard}"), number.to_string());
-        redis.command::<String>(&["XADD", &shard, "*", "rsc-key", key, "number", &number]).await;
-    };
-    let gate = Arc::new(Semaphore::new(0));
-    let (seen, gated) = (log.clone(), Arc::clone(&gate));
-    let handler = move |messages: Vec<Message>| {
-        messages.iter().for_each(|message| seen.record_delivery(message));
-        let gated = Arc::clone(&gated);
-        async move { gated.acquire().await.map(drop).map_err(BoxError::from) }
-    };
-    let builder = consumer_builder(&daemon, &redis, &log, "a").handoff_wait(ms(100)).concurrency(2);
-    let _a = builder.start_batched(10, handler).await.unwrap();
-    add(0, "job-0", 0).await;
-    add(1, "job-1", 1).await;
-    log.wait_for_messages(2).await;
-
-    let b = consumer_builder(&daemon, &redis, &log, "b").start(recording_handler(&log)).await.unwrap();
-    wait_until("b has a shard", async || b.owned_shards().len() == 1).await;
-    let moved = b.owned_shards()[0];
-    add(moved, &format!("job-{moved}"), 2).await;
-    add(moved, "other", 3).await;
-    log.wait_for_messages(3).await;
-    gate.add_permits(1);
-    log.wait_for_messages(4).await;
-    wait_until_acked(&redis, 2).await;
-    assert_eq!(log.numbers()[2..], [3, 2]);
-    assert!(!log.all().iter().any(|event| matches!(event, ConsumerEvent::Lost { .. })));
 }

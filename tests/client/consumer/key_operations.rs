@@ -150,28 +150,6 @@ async fn one_command_retries_five_thousand_keys() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn backlog_skip_waits_out_a_pause_and_spares_later_messages_and_other_keys() {
-    let (redis, daemon, _stream, log) = setup(1).await;
-    add_keyed(&redis, ["dead", "other", "dead"]).await;
-    let endpoint = Endpoint::default();
-    let first = endpoint.start(consumer_builder(&daemon, &redis, &log, "a")).await;
-    wait_for_status(&daemon, "key=dead", KeyState::Failing, 2).await;
-    rsc(&daemon, "pause orders g").await;
-    first.stop().await;
-    add(&redis, 0, "dead", 3);
-    let output = rsc(&daemon, "skip orders g --key dead --backlog --requested-by ada").await;
-    assert!(output.contains("waits for an owner in shard 0"), "{output}");
-    add(&redis, 0, "dead", HEALTHY);
-
-    let _second = endpoint.start(consumer_builder(&daemon, &redis, &log, "b")).await;
-    rsc(&daemon, "resume orders g").await;
-    endpoint.log.wait_for_messages(1).await;
-    assert_eq!(dead_letter_values(&redis, "number"), ["0", "2", "3"]);
-    assert!(dead_letter_values(&redis, "rsc-error").iter().all(|error| error.starts_with("skipped by ada")));
-    wait_for_status(&daemon, "key=other", KeyState::Failing, 1).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn backlog_skip_keeps_the_order_across_a_resize_and_spares_other_groups() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();

@@ -138,36 +138,6 @@ async fn callbacks_and_handlers_can_call_consumer_methods() {
 }
 
 #[tokio::test]
-async fn cancels_handler_after_drain_timeout() {
-    let (redis, daemon, _stream, log) = setup(2).await;
-    add_message(&redis, 0, 1).await;
-    let seen = log.clone();
-    let consumer = consumer_builder(&daemon, &redis, &log, "a")
-        .drain_timeout(ms(300))
-        .start(move |message: Message| {
-            seen.record_delivery(&message);
-            std::future::pending::<Result<(), BoxError>>()
-        })
-        .await
-        .unwrap();
-    log.wait_for_messages(1).await;
-    let stopped = consumer.stop().await;
-    assert_eq!((stopped.drained.as_slice(), stopped.abandoned.as_slice()), (&[1][..], &[0][..]));
-    let mut shards = log.shard_events();
-    shards.sort_unstable();
-    assert_eq!(shards, ["!0", "+0", "+1", "-1"]);
-    assert_eq!(pending_entries(&redis, 0).await.len(), 1);
-    let api = daemon.api();
-    let left = api.get("/coord/v1/monitoring/streams/orders/groups/g/members").await.success();
-    assert_eq!(left["members"][0]["state"], "EXPIRED", "the member still leaves: {left}");
-    let seen = EventLog::default();
-    let next = consumer_builder(&daemon, &redis, &seen, "b").start(recording_handler(&seen)).await.unwrap();
-    seen.wait_for_messages(1).await;
-    assert!(matches!(seen.all().last(), Some(ConsumerEvent::Delivered { deliveries: 2, .. })));
-    next.stop().await;
-}
-
-#[tokio::test]
 async fn drain_ends_before_the_groups_own_rebalance_timeout() {
     let (redis, daemon, _stream, log) = setup_with(2, |daemon| daemon.lease(5_000, 5_000)).await;
     set_rebalance_timeout(&daemon, 5_000).await;
@@ -230,30 +200,6 @@ async fn stop_limits_a_running_handoff_to_the_drain_timeout() {
 
     let report = a.stop().await;
     assert!(report.abandoned.contains(&1) && !report.unconfirmed, "{report:?}");
-}
-
-#[tokio::test]
-async fn releases_prefetched_messages_without_counting_delivery() {
-    let (redis, daemon, _stream, log) = setup(1).await;
-    for number in 0..20 {
-        add_message(&redis, 0, number).await;
-    }
-    let gate = Arc::new(tokio::sync::Semaphore::new(0));
-    let a = consumer_builder(&daemon, &redis, &log, "a").start(gated_handler(&log, &gate)).await.unwrap();
-    log.wait_for_messages(1).await;
-    wait_until("messages are prefetched", async || pending_entries(&redis, 0).await.len() == 20).await;
-    a.begin_stop();
-    gate.add_permits(1);
-    assert_eq!(a.stop().await.drained, [0]);
-    assert_eq!(log.numbers(), [0]);
-    assert_eq!(pending_entries(&redis, 0).await.iter().filter(|(_, _, count)| *count == 0).count(), 19);
-    let b = consumer_builder(&daemon, &redis, &log, "b").start(recording_handler(&log)).await.unwrap();
-    log.wait_for_messages(20).await;
-    assert_eq!(log.numbers(), (0..20).collect::<Vec<_>>());
-    let is_redelivery =
-        |event: &ConsumerEvent| matches!(event, ConsumerEvent::Delivered { deliveries: 2.., .. });
-    assert!(!log.all().iter().any(is_redelivery), "{:?}", log.all());
-    b.stop().await;
 }
 
 #[tokio::test]

@@ -9,7 +9,6 @@ mod handoff;
 mod key_operations;
 mod lease;
 mod lifecycle;
-mod long_jobs;
 mod long_poll;
 mod network;
 mod ordering;

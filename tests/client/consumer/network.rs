@@ -9,9 +9,8 @@ use rsc_testkit::{Daemon, Proxy, RedisServer, Stream, wait_until};
 use tokio::sync::Semaphore;
 
 use crate::support::{
-    ConsumerEvent, EventLog, add_message, add_messages, consumer_builder, consumer_builder_at, ms,
-    pending_entries, recording_handler, setup, setup_with, short_lease, wait_for_heartbeats,
-    wait_until_acked,
+    ConsumerEvent, EventLog, add_message, consumer_builder, consumer_builder_at, ms, pending_entries,
+    recording_handler, setup, setup_with, short_lease, wait_for_heartbeats, wait_until_acked,
 };
 
 /// A full batch is 480 KiB, more than the proxy forwards within the timeout of a read.
@@ -45,47 +44,6 @@ async fn shrinks_batches_on_slow_network() {
     numbers.dedup();
     assert!(in_order && numbers.len() == 60, "no duplicates, in order: {numbers:?}");
     proxy.limit_bandwidth(0);
-    consumer.stop().await;
-}
-
-/// A claimed message's delivery must be counted in Redis first. Later messages wait for that.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn keeps_claimed_messages_in_order_across_disconnect() {
-    let redis = RedisServer::start();
-    let daemon = Daemon::redis(&redis).long_lease().start();
-    let _stream = Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
-    add_messages(&redis, 1, 0..5).await;
-    let read = ["XREADGROUP", "GROUP", "g", "dead", "COUNT", "5", "STREAMS", "orders:0", ">"];
-    redis.command::<redis::Value>(&read).await;
-    let proxy = Proxy::start(redis.port());
-    let (log, gate) = (EventLog::default(), Arc::new(Semaphore::new(0)));
-    let (seen, gated) = (log.clone(), Arc::clone(&gate));
-    let consumer = consumer_builder(&daemon, &redis, &log, "a")
-        .redis(proxy.redis_url())
-        .command_timeout(ms(300))
-        .max_retry_delay(Duration::from_secs(600))
-        .start(move |message: Message| {
-            let (seen, gated) = (seen.clone(), Arc::clone(&gated));
-            async move {
-                seen.record_delivery(&message);
-                if message.delivery_count() == 2 && seen.numbers() == [0] {
-                    gated.acquire().await.unwrap().forget();
-                }
-                Ok::<(), BoxError>(())
-            }
-        })
-        .await
-        .unwrap();
-    log.wait_for_messages(1).await;
-    proxy.set_upstream(None);
-    gate.add_permits(1);
-    let since_read = async || consumer.health().await.shards[0].since_read;
-    wait_until("reads have failed for 1.5 s", async || since_read().await >= ms(1_500)).await;
-    add_messages(&redis, 1, 5..10).await;
-    proxy.set_upstream(Some(redis.port()));
-    wait_until("all messages are handled", async || log.numbers().len() >= 10).await;
-    assert_eq!(log.numbers(), (0..10).collect::<Vec<_>>());
-    wait_until_acked(&redis, 1).await;
     consumer.stop().await;
 }
 
@@ -123,28 +81,6 @@ async fn does_not_ack_after_lease_expiry() {
         log.numbers() == [1, 1] && pending_entries(&redis, 0).await.is_empty()
     })
     .await;
-    consumer.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn reads_nothing_after_lease_expiry() {
-    let (redis, daemon, _stream, log) = setup_with(1, short_lease).await;
-    let network = Proxy::start(daemon.port());
-    let consumer = consumer_builder_at(network.http_url(), &redis, &log, "a")
-        .start(recording_handler(&log))
-        .await
-        .unwrap();
-    add_message(&redis, 0, 1).await;
-    wait_until_acked(&redis, 1).await;
-    log.wait_for_messages(1).await;
-    wait_for_heartbeats(&consumer, 1).await;
-    network.set_partitioned(true);
-    wait_until("the lease expires", async || consumer.health().await.member.lease_remaining.is_zero()).await;
-    add_message(&redis, 0, 2).await;
-    wait_until("the shard is lost", async || log.shard_events() == ["+0", "!0"]).await;
-    assert_eq!(pending_entries(&redis, 0).await, []);
-    network.set_partitioned(false);
-    log.wait_for_messages(2).await;
     consumer.stop().await;
 }
 

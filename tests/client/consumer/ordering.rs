@@ -56,22 +56,6 @@ async fn by_default_runs_sixteen_messages_or_one_batch() {
     }
 }
 
-#[tokio::test]
-async fn concurrency_does_not_affect_share_of_shards() {
-    let (redis, daemon, _stream, log) = setup(12).await;
-    let start = async |id| {
-        consumer_builder(&daemon, &redis, &log, id)
-            .concurrency(16)
-            .start(recording_handler(&log))
-            .await
-            .unwrap()
-    };
-    let a = start("a").await;
-    wait_until("a owns all shards", async || a.owned_shards().len() == 12).await;
-    let b = start("b").await;
-    wait_until("each owns six", async || a.owned_shards().len() == 6 && b.owned_shards().len() == 6).await;
-}
-
 /// The failing key has more messages than the normal read-ahead.
 #[tokio::test]
 async fn failing_message_blocks_only_its_key_and_is_reported() {

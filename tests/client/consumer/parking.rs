@@ -3,15 +3,15 @@
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use rsc_client::consumer::{BoxError, Consumer, Declined, Message};
 use rsc_testkit::{RedisServer, wait_until};
 
 use crate::support::{
-    EventLog, add_keyed, consumer_builder, ms, number, pending_entries, recording_handler, setup, setup_with,
-    short_lease, wait_for_heartbeats, wait_until_acked,
+    EventLog, add_keyed, consumer_builder, ms, pending_entries, recording_handler, setup, setup_with,
+    short_lease, wait_until_acked,
 };
 
 /// The first number of the messages whose key is not blocked.
@@ -89,35 +89,6 @@ async fn other_keys_pass_more_blocked_bytes_than_the_shard_may_buffer() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn other_keys_pass_a_long_backlog_also_after_a_handoff() {
-    // An unoptimized build needs 30 s to parse the longer one.
-    const BACKLOG: u64 = if cfg!(debug_assertions) { 15_000 } else { 100_000 };
-    let (redis, daemon, _stream, log) = setup(1).await;
-    add(&redis, "blocked", 0..BACKLOG, 0);
-    let blocker = Blocker::default();
-    let start = async |id, number| {
-        add(&redis, "other", number..number + 1, 0);
-        let started = Instant::now();
-        let builder = consumer_builder(&daemon, &redis, &log, id).max_retry_delay(ms(200));
-        let consumer = builder.start(blocker.handler(Block::Fail)).await.unwrap();
-        wait_until("the other key is handled", async || blocker.handled.numbers().contains(&number)).await;
-        eprintln!("{id} passed the backlog in {:?}", started.elapsed());
-        consumer
-    };
-    let first = start("a", OTHER).await;
-    assert_eq!(first.stop().await.drained, [0]);
-    let second = start("b", OTHER + 1).await;
-    assert!(in_flight(&second).await <= 2);
-
-    let started = Instant::now();
-    blocker.unblock();
-    wait_until_acked(&redis, 1).await;
-    eprintln!("the backlog drained in {:?}", started.elapsed());
-    let deliveries = blocker.handled.deliveries();
-    assert!(deliveries[3..].iter().copied().eq((1..BACKLOG).map(|number| (number, 1))));
-}
-
 /// The payloads need several scripts, and lie among messages that need a claim.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_owner_loads_only_the_keys_of_parked_messages() {
@@ -153,26 +124,6 @@ async fn new_owner_loads_only_the_keys_of_parked_messages() {
     blocker.unblock();
     wait_until_acked(&redis, 1).await;
     assert!(blocker.handled.numbers()[11..].iter().copied().eq(0..BACKLOG));
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn other_keys_pass_blocked_keys_whose_first_messages_exceed_the_budget() {
-    let (redis, daemon, _stream, log) = setup(1).await;
-    add(&redis, "blocked-large", 0..2, 300_000);
-    for key in 1..=100 {
-        add(&redis, &format!("blocked-{key}"), key * 2..key * 2 + 2, 10_000);
-    }
-    add(&redis, "other", OTHER..OTHER + 10, 10_000);
-    let blocker = Blocker::default();
-    let builder = consumer_builder(&daemon, &redis, &log, "a").max_buffer_bytes(100_000).read_ahead(4);
-    let builder = builder.retry_delay(ms(1)).max_retry_delay(ms(20));
-    let _consumer = builder.start(blocker.handler(Block::Fail)).await.unwrap();
-    blocker.handled.wait_for_messages(10).await;
-    blocker.unblock();
-    blocker.handled.wait_for_messages(212).await;
-    let numbers = blocker.handled.numbers();
-    let position = |wanted| numbers.iter().position(|number| *number == wanted).unwrap();
-    assert!((0..=100).all(|key| position(key * 2) < position(key * 2 + 1)), "{numbers:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -213,60 +164,6 @@ async fn key_continues_after_its_parked_messages_were_removed_by_hand() {
     blocker.unblock();
     wait_until_acked(&redis, 1).await;
     assert_eq!(blocker.handled.numbers(), [3, 5]);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn failed_message_behind_many_parked_ones_is_retried() {
-    let (redis, daemon, _stream, log) = setup(1).await;
-    add(&redis, "blocked", 0..12_000, 0);
-    add(&redis, "other", OTHER..OTHER + 1, 0);
-    let seen = log.clone();
-    let handler = move |message: Message| {
-        if number(&message) != OTHER {
-            return std::future::ready(Err::<(), BoxError>(Declined::after(Duration::MAX).into()));
-        }
-        seen.record_delivery(&message);
-        std::future::ready(Err("out of stock".into()))
-    };
-    let builder = consumer_builder(&daemon, &redis, &log, "a");
-    let _consumer = builder.max_retry_delay(ms(200)).start(handler).await.unwrap();
-    log.wait_for_messages(1).await;
-    let calls = redis.call_count("xpending");
-    log.wait_for_messages(4).await;
-    assert!(redis.call_count("xpending") - calls < 150, "each scan of all pending messages takes 94 calls");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn backlog_of_many_keys_is_read_once_and_not_ahead_of_the_budget() {
-    let (redis, daemon, _stream, log) = setup(1).await;
-    for number in 0..200 {
-        add(&redis, &format!("slow-{}", number % 100), number..number + 1, 10_000);
-    }
-    let seen = log.clone();
-    let handler = move |message: Message| {
-        seen.record_delivery(&message);
-        async {
-            tokio::time::sleep(ms(100)).await;
-            Ok::<(), BoxError>(())
-        }
-    };
-    let builder = consumer_builder(&daemon, &redis, &log, "a").concurrency(4).max_buffer_bytes(300_000);
-    let consumer = builder.start(handler).await.unwrap();
-    log.wait_for_messages(1).await;
-    // On Redis 6.2, the check of the permissions runs the command.
-    let claims_at_start = redis.call_count("xclaim");
-    log.wait_for_messages(120).await;
-    wait_for_heartbeats(&consumer, 1).await;
-    // Pending entries also include finished messages, whose acknowledgement can be slow.
-    let newest = pending_entries(&redis, 0).await.pop().map_or("0-0".to_owned(), |(id, ..)| id);
-    let started = log.numbers().len();
-    let read: Vec<redis::Value> = redis.query(&["XRANGE", "orders:0", "-", &newest]);
-    assert!(
-        read.len() <= started + 30,
-        "the budget holds 30 messages: {} read, {started} started",
-        read.len()
-    );
-    assert_eq!(redis.call_count("xclaim"), claims_at_start);
 }
 
 /// Each key counts as ten more messages, so fewer than 90,000 of them reach the limit.

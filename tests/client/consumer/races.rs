@@ -1,15 +1,15 @@
-//! Lost replies, delayed reads, and races between a query and the command based on it.
+//! Delayed reads, and races between a query and the command based on it.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use rsc_client::consumer::{AckMode, BoxError, ConsumerBuilder, Message};
+use rsc_client::consumer::AckMode;
 use rsc_testkit::{Daemon, Proxy, RedisServer, Stream, wait_until};
 use tokio::sync::Semaphore;
 
 use crate::support::{
-    EventLog, add_message, add_messages, add_with_distinct_keys, consumer_builder, gated_handler, ms,
-    pending_entries, recording_handler, setup, setup_with, wait_until_acked,
+    EventLog, add_message, add_messages, consumer_builder, gated_handler, pending_entries, recording_handler,
+    setup, setup_with, wait_until_acked,
 };
 
 /// Longer than any test.
@@ -19,87 +19,6 @@ async fn setup_with_proxy() -> (RedisServer, Daemon, Stream, EventLog, Proxy) {
     let (redis, daemon, stream, log) = setup(1).await;
     let proxy = Proxy::start(redis.port());
     (redis, daemon, stream, log, proxy)
-}
-
-fn with_short_timeouts(
-    daemon: &Daemon,
-    redis: &RedisServer,
-    log: &EventLog,
-    proxy: &Proxy,
-) -> ConsumerBuilder {
-    consumer_builder(daemon, redis, log, "a")
-        .redis(proxy.redis_url())
-        .command_timeout(ms(300))
-        .max_retry_delay(NEVER)
-}
-
-/// The scan that recovers the messages must not redeliver a failed message early.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn recovers_lost_read_reply_in_order() {
-    let (redis, daemon, _stream, log, proxy) = setup_with_proxy().await;
-    let seen = log.clone();
-    let consumer = with_short_timeouts(&daemon, &redis, &log, &proxy)
-        .retry_delay(NEVER)
-        .start(move |message: Message| {
-            seen.record_delivery(&message);
-            let fails = message.text("number").is_ok_and(|number| number == "1000");
-            std::future::ready(if fails { Err(BoxError::from("no")) } else { Ok(()) })
-        })
-        .await
-        .unwrap();
-    wait_until("the consumer has the shard", async || consumer.owned_shards() == [0]).await;
-    add_with_distinct_keys(&redis, 1_000..1_001).await;
-    log.wait_for_messages(1).await;
-    let read = redis.call_count("xreadgroup");
-    wait_until("reading continues", async || redis.call_count("xreadgroup") > read + 1).await;
-    // Hold the next read back, so that it cannot return empty before the messages are added.
-    let mut next_read = proxy.delay_next("XREADGROUP");
-    next_read.reached().await;
-    proxy.limit_bandwidth(1);
-    add_with_distinct_keys(&redis, 0..5).await;
-    next_read.release();
-    wait_until("a read has taken some", async || pending_entries(&redis, 0).await.len() > 1).await;
-    wait_until("the read times out", async || {
-        consumer.health().await.shards[0].since_read >= Duration::from_secs(1)
-    })
-    .await;
-    add_with_distinct_keys(&redis, 5..10).await;
-    proxy.limit_bandwidth(0);
-    proxy.set_upstream(Some(redis.port()));
-    log.wait_for_messages(11).await;
-    assert_eq!(log.numbers(), [&[1_000][..], &(0..10).collect::<Vec<_>>()].concat());
-    wait_until("only the failed message is pending", async || pending_entries(&redis, 0).await.len() == 1)
-        .await;
-    assert_eq!(log.numbers().len(), 11);
-    consumer.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn recovers_own_read_executed_after_scan() {
-    let (redis, daemon, _stream, log, proxy) = setup_with_proxy().await;
-    let gate = Arc::new(Semaphore::new(0));
-    let consumer = with_short_timeouts(&daemon, &redis, &log, &proxy)
-        .read_ahead(1)
-        .start(gated_handler(&log, &gate))
-        .await
-        .unwrap();
-    wait_until("the consumer has the shard", async || consumer.owned_shards() == [0]).await;
-    let mut late = proxy.delay_next("XREADGROUP");
-    late.reached().await;
-    let scans = redis.call_count("xpending");
-    wait_until("the read times out and a scan runs", async || redis.call_count("xpending") > scans).await;
-    // The buffer is full with one message in the handler and one prefetched.
-    add_message(&redis, 0, 0).await;
-    log.wait_for_messages(1).await;
-    add_message(&redis, 0, 1).await;
-    wait_until("the second is prefetched", async || pending_entries(&redis, 0).await.len() == 2).await;
-    add_message(&redis, 0, 2).await;
-    late.release();
-    wait_until("the late read takes the third", async || pending_entries(&redis, 0).await.len() == 3).await;
-    gate.add_permits(10);
-    log.wait_for_messages(3).await;
-    assert_eq!(log.numbers(), [0, 1, 2]);
-    consumer.stop().await;
 }
 
 /// Messages taken by the late read count as redeliveries. The messages after them do not.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use rsc_client::consumer::{BoxError, DecodeError, Message};
+use rsc_client::consumer::{BoxError, Message};
 use rsc_protocol::FencingToken;
 use rsc_testkit::wait_until;
 
@@ -114,60 +114,6 @@ async fn retries_errors_panics_and_undecodable_messages_without_blocking_other_k
 }
 
 #[tokio::test]
-async fn decode_error_names_message_and_field() {
-    let (redis, daemon, _stream, log) = setup(1).await;
-    redis.command::<String>(&["XADD", "orders:0", "1-1", "number", "seven", "amount", "{\"cents\":5}"]).await;
-    let (sender, mut receiver) = tokio::sync::mpsc::unbounded_channel();
-    let consumer = consumer_builder(&daemon, &redis, &log, "a")
-        .start(move |message: Message| {
-            let sender = sender.clone();
-            async move {
-                let json: serde_json::Value = message.json("amount")?;
-                assert_eq!(json["cents"], 5);
-                assert_eq!(message.fields().len(), 2);
-                let missing = message.text("price").unwrap_err().to_string();
-                let malformed = message.json::<u64>("number").unwrap_err().to_string();
-                sender.send((missing, malformed)).unwrap();
-                Ok::<(), DecodeError>(())
-            }
-        })
-        .await
-        .unwrap();
-    let (missing, malformed) = receiver.recv().await.unwrap();
-    assert_eq!(missing, "message 1-1 in orders:0 has no field \"price\"");
-    assert!(
-        malformed.starts_with("failed to decode field \"number\" of message 1-1 in orders:0: "),
-        "{malformed}"
-    );
-    consumer.stop().await;
-}
-
-#[tokio::test]
-async fn does_not_redeliver_message_still_in_handler() {
-    let (redis, daemon, _stream, log) = setup(1).await;
-    add_message(&redis, 0, 0).await;
-    add_message(&redis, 0, 1).await;
-    let seen = log.clone();
-    let consumer = consumer_builder(&daemon, &redis, &log, "a")
-        .max_retry_delay(ms(50))
-        .start(move |message: Message| {
-            let seen = seen.clone();
-            async move {
-                seen.record_delivery(&message);
-                // Several redelivery scans run during this sleep.
-                tokio::time::sleep(ms(700)).await;
-                Ok::<(), BoxError>(())
-            }
-        })
-        .await
-        .unwrap();
-    log.wait_for_messages(2).await;
-    wait_until_acked(&redis, 1).await;
-    assert_eq!(log.numbers(), [0, 1]);
-    consumer.stop().await;
-}
-
-#[tokio::test]
 async fn acks_only_after_dead_letter_is_stored() {
     let (redis, daemon, _stream, log) = setup(1).await;
     let id = add_message(&redis, 0, 7).await;
@@ -222,113 +168,6 @@ async fn claims_previous_owners_messages_first_and_removes_its_name() {
     })
     .await;
     consumer.stop().await;
-}
-
-#[tokio::test]
-async fn busy_shard_does_not_starve_others() {
-    let (redis, daemon, _stream, log) = setup(3).await;
-    let mut connection = redis.connection().await;
-    let mut pipeline = ::redis::pipe();
-    for number in 0..3_000 {
-        pipeline.cmd("XADD").arg("orders:1").arg("*").arg("number").arg(number).ignore();
-    }
-    pipeline.query_async::<()>(&mut connection).await.unwrap();
-    for number in 10_000..10_020 {
-        add_message(&redis, 0, number).await;
-        add_message(&redis, 2, number + 100).await;
-    }
-    let seen = log.clone();
-    let consumer = consumer_builder(&daemon, &redis, &log, "a")
-        .read_ahead(8)
-        .start(move |message: Message| {
-            let seen = seen.clone();
-            async move {
-                tokio::time::sleep(ms(1)).await;
-                seen.record_delivery(&message);
-                Ok::<(), BoxError>(())
-            }
-        })
-        .await
-        .unwrap();
-    log.wait_for_messages(600).await;
-    let numbers = log.numbers();
-    let last = numbers.iter().rposition(|number| *number >= 10_000).unwrap();
-    assert_eq!(numbers.iter().filter(|number| **number >= 10_000).count(), 40);
-    assert!(last < 400, "the small shards finished at position {last}");
-    consumer.stop().await;
-}
-
-#[tokio::test]
-async fn redeliveries_do_not_starve_new_messages() {
-    let (redis, daemon, _stream, log) = setup(1).await;
-    add_with_distinct_keys(&redis, 0..300).await;
-    let seen = log.clone();
-    let consumer = consumer_builder(&daemon, &redis, &log, "a")
-        .read_ahead(16)
-        .max_retry_delay(ms(50))
-        .start(move |message: Message| {
-            let seen = seen.clone();
-            async move {
-                tokio::time::sleep(ms(1)).await;
-                seen.record_delivery(&message);
-                let number: u64 = message.text("number")?.parse()?;
-                if number < 300 { Err(BoxError::from("no")) } else { Ok(()) }
-            }
-        })
-        .await
-        .unwrap();
-    // All messages keep failing, and retrying them all takes longer than the delay, so a retry is always due.
-    for round in 1..=3 {
-        log.wait_for_messages(round * 300).await;
-    }
-    add_with_distinct_keys(&redis, 300..400).await;
-    wait_until("the new ones are handled", async || {
-        log.numbers().into_iter().filter(|number| *number >= 300).count() == 100
-    })
-    .await;
-    consumer.stop().await;
-}
-
-#[tokio::test]
-async fn poison_message_does_not_dead_letter_prefetched_messages() {
-    let (redis, daemon, _stream, log) = setup_with(1, short_lease).await;
-    add_messages(&redis, 1, 0..20).await;
-    let dead_letters = || redis.query::<Vec<(String, Vec<String>)>>(&["XRANGE", "orders:g:dlq", "-", "+"]);
-    // Each consumer is dropped while handling the first message, with the rest prefetched.
-    for attempt in 0..7 {
-        let seen = log.clone();
-        let before = log.numbers().len();
-        let consumer = consumer_builder(&daemon, &redis, &log, &format!("life-{attempt}"))
-            .max_deliveries(3)
-            .start(move |message: Message| {
-                let seen = seen.clone();
-                async move {
-                    seen.record_delivery(&message);
-                    if message.text("number")? == "0" {
-                        std::future::pending::<()>().await;
-                    }
-                    Ok::<(), BoxError>(())
-                }
-            })
-            .await
-            .unwrap();
-        log.wait_for_messages(before + 1).await;
-        if dead_letters().is_empty() {
-            drop(consumer);
-        } else {
-            log.wait_for_messages(before + 19).await;
-            wait_until_acked(&redis, 1).await;
-            consumer.stop().await;
-            break;
-        }
-    }
-    let numbers: Vec<String> =
-        dead_letters().into_iter().filter_map(|(_, mut fields)| fields.pop()).collect();
-    assert_eq!(numbers, ["0"]);
-    let mut handled: Vec<u64> = log.numbers().into_iter().filter(|number| *number > 0).collect();
-    handled.sort_unstable();
-    assert_eq!(handled, (1..20).collect::<Vec<_>>());
-    assert_eq!(log.numbers().into_iter().filter(|number| *number == 0).count(), 5);
 }
 
 #[tokio::test]

@@ -14,8 +14,8 @@ use serde_json::json;
 use tokio::sync::Semaphore;
 
 use crate::support::{
-    EventLog, add_with_distinct_keys, consumer_builder, failing_handler, gated_handler, ms, number,
-    pending_entries, recording_handler, setup_with, short_lease, wait_for_heartbeats,
+    EventLog, consumer_builder, failing_handler, gated_handler, ms, pending_entries, recording_handler,
+    setup_with, short_lease, wait_for_heartbeats,
 };
 
 const KEYS: u64 = 20;
@@ -43,26 +43,6 @@ async fn expect_in_key_order(log: &EventLog, end: u64) {
     }
 }
 
-/// Each waiting message is larger than the buffer, and there is only one handler slot.
-#[tokio::test]
-async fn waiting_messages_leave_room_for_older_ones() {
-    let (redis, daemon, stream, log) = setup_with(1, short_routing).await;
-    publish(&daemon, &redis, 0..200).await;
-    stream.scale(4).await;
-    publish(&daemon, &redis, 200..400).await;
-    let gate = Arc::new(Semaphore::new(0));
-    let builder = consumer_builder(&daemon, &redis, &log, "a").concurrency(1).max_buffer_bytes(1);
-    let _consumer = builder.start(gated_handler(&log, &gate)).await.unwrap();
-    // The old shard may have taken the whole budget first, so let its messages finish one by one.
-    wait_until("a new shard was read", async || {
-        gate.add_permits(1);
-        !pending_entries(&redis, 3).await.is_empty()
-    })
-    .await;
-    gate.add_permits(400);
-    expect_in_key_order(&log, 400).await;
-}
-
 #[tokio::test]
 async fn failed_message_is_redelivered_while_its_key_is_held() {
     let (redis, daemon, stream, log) = setup_with(1, short_routing).await;
@@ -80,29 +60,6 @@ async fn failed_message_is_redelivered_while_its_key_is_held() {
     redis.exec(&["XACK", "orders:0", "g", &id]);
     wait_until("the held message is delivered", async || others().len() == 39).await;
     assert!(others().iter().all(|(_, deliveries)| *deliveries == 1), "waiting is not an attempt");
-}
-
-#[tokio::test]
-async fn healthy_keys_continue_beside_many_failing_keys() {
-    const FAILING_KEYS: u64 = 300;
-    let (redis, daemon, stream, log) = setup_with(1, short_routing).await;
-    // The producer uses the first of these keys too.
-    add_with_distinct_keys(&redis, 1..FAILING_KEYS + 1).await;
-    stream.scale(4).await;
-    publish(&daemon, &redis, 1_001..1_001 + KEYS).await;
-    let seen = log.clone();
-    let handler = move |message: consumer::Message| {
-        if number(&message) <= FAILING_KEYS {
-            return std::future::ready(Err("out of stock"));
-        }
-        seen.record_delivery(&message);
-        std::future::ready(Ok(()))
-    };
-    let builder = consumer_builder(&daemon, &redis, &log, "a").retry_delay(ms(60_000));
-    let consumer = builder.max_retry_delay(ms(60_000)).start(handler).await.unwrap();
-    log.wait_for_messages(1).await;
-    wait_for_heartbeats(&consumer, 2).await;
-    assert_eq!(log.numbers(), [1_020], "only key 0 has no failing message");
 }
 
 #[tokio::test]

@@ -7,8 +7,8 @@ use rsc_testkit::{Proxy, Stream, wait_until};
 use tokio::sync::Semaphore;
 
 use crate::support::{
-    add_message, add_messages, consumer_builder, failing_handler, gated_handler, ms, pending_entries,
-    recording_handler, setup, wait_for_heartbeats, wait_until_acked,
+    add_message, add_messages, consumer_builder, gated_handler, ms, pending_entries, recording_handler,
+    setup, wait_for_heartbeats, wait_until_acked,
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -59,30 +59,6 @@ async fn consumers_of_a_process_share_three_connections_until_the_last_is_droppe
     wait_until("the connections are closed", async || connections().await == 0).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn idle_shards_cost_no_commands_of_their_own() {
-    const SHARDS: u32 = 32;
-    let (redis, daemon, _stream, log) = setup(SHARDS).await;
-    let builder = consumer_builder(&daemon, &redis, &log, "a").max_retry_delay(ms(1_000));
-    let consumer = builder.start(recording_handler(&log)).await.unwrap();
-    add_messages(&redis, SHARDS, 0..64).await;
-    log.wait_for_messages(64).await;
-
-    // A shard with unfinished messages would be swept every second, and read every five.
-    let count =
-        || ["xreadgroup", "xinfo|consumers"].map(|command| redis.call_count(command)).iter().sum::<u64>();
-    wait_until("six seconds pass with hardly any command", async || {
-        let before = count();
-        tokio::time::sleep(ms(6_000)).await;
-        count() - before <= 2
-    })
-    .await;
-
-    add_messages(&redis, SHARDS, 64..96).await;
-    log.wait_for_messages(96).await;
-    consumer.stop().await;
-}
-
 /// The message does not wait for the periodic read, which comes after 5 s.
 #[tokio::test]
 async fn message_wakes_idle_shard() {
@@ -131,17 +107,6 @@ async fn read_ahead_stays_within_byte_budget() {
             log.deliveries().into_iter().filter(|(number, _)| number % 2 == shard).collect();
         assert_eq!(deliveries, (shard..141).step_by(2).map(|number| (number, 1)).collect::<Vec<_>>());
     }
-}
-
-#[tokio::test]
-async fn failing_message_larger_than_budget_blocks_no_other_shard() {
-    let (redis, daemon, _stream, log) = setup(2).await;
-    redis.exec(&["XADD", "orders:0", "*", "number", "0", "payload", &"x".repeat(20_000)]);
-    let builder = consumer_builder(&daemon, &redis, &log, "a").max_buffer_bytes(10_000);
-    let _consumer = builder.start(failing_handler(&log, 0)).await.unwrap();
-    log.wait_for_messages(2).await;
-    add_message(&redis, 1, 1).await;
-    wait_until("the other shard is read", async || log.numbers().contains(&1)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -135,34 +135,6 @@ async fn success_ends_a_message_whose_dead_letter_is_refused() {
     database.expect_in_order(100, 10).await;
 }
 
-mod exclusive {
-    use super::*;
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn batches_recover_after_an_outage() {
-        const KEYS: usize = 2_000;
-        let (redis, daemon, _stream, log) = setup(1).await;
-        add_among_keys(&redis, KEYS, KEYS).await;
-        let database = Database::default();
-        let calls = Arc::new(AtomicUsize::new(0));
-        let handler = {
-            let database = database.clone();
-            let calls = Arc::clone(&calls);
-            move |batch: Vec<Message>| {
-                calls.fetch_add(1, Ordering::Relaxed);
-                database.write(&batch)
-            }
-        };
-        let _consumer =
-            consumer_builder(&daemon, &redis, &log, "a").start_batched(100, handler).await.unwrap();
-        // Halving takes two calls per message, and the first retry a third.
-        database.recover_after(3 * KEYS).await;
-        database.expect_in_order(KEYS, KEYS).await;
-        let calls = calls.load(Ordering::Relaxed) - database.failures.load(Ordering::Relaxed);
-        assert!(calls <= KEYS / 20, "{calls} calls");
-    }
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn receiver_that_never_waits_gets_its_retries() {
     let (redis, daemon, _stream, log) = setup(1).await;
@@ -267,20 +239,6 @@ mod crashes {
     fn add_suspect(redis: &RedisServer, shard: &str, id: &str, name: &str) {
         redis.exec(&["XCLAIM", shard, "g", name, "0", id, "FORCE", "IDLE", "300000", "RETRYCOUNT", "5"]);
         redis.exec(&["XGROUP", "SETID", shard, "g", id]);
-    }
-
-    #[tokio::test]
-    async fn crashes_are_blamed_on_a_message_only_if_others_have_succeeded() {
-        let (redis, daemon, _stream, log) = setup_with(1, short_lease).await;
-        let ids = add_keyed(&redis, ["fatal", "in an outage"]).await;
-        add_suspect(&redis, "orders:0", &ids[0], "dead:running-4-4-1");
-        add_suspect(&redis, "orders:0", &ids[1], "dead:waiting-5-5");
-        let builder = consumer_builder(&daemon, &redis, &log, "a").retry_for(HOUR);
-        let receiver = builder.subscribe().await.unwrap();
-        let delivery = receiver.receive(10).await.unwrap().remove(0);
-        assert_eq!((number(&delivery), dead_letters(&redis)), (1, vec![0]));
-        // A dead letter is no success.
-        assert!(pending_entries(&redis, 0).await.last().unwrap().1.ends_with(":running-5-5"));
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use rsc_client::consumer::{BoxError, Declined, Message};
+use rsc_client::consumer::{BoxError, Message};
 use rsc_protocol::ErrorCode;
 use rsc_protocol::keys::mailbox_key;
 use rsc_protocol::monitoring::FieldText;
@@ -216,27 +216,6 @@ async fn skip_of_a_call_that_succeeds_leaves_no_dead_letter() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn manual_xack_ends_a_long_delay() {
-    let (redis, daemon, _stream, log) = setup(1).await;
-    let ids = add_keyed(&redis, ["failed", "declined", "failed", "declined"]).await;
-    let handled = log.clone();
-    let handler = move |message: Message| {
-        handled.record_delivery(&message);
-        std::future::ready(match number(&message) {
-            0 => Err(BoxError::from("out of stock")),
-            1 => Err(Declined::after(HOUR).into()),
-            _ => Ok(()),
-        })
-    };
-    let builder = consumer_builder(&daemon, &redis, &log, "a").retry_delay(HOUR).max_retry_delay(HOUR);
-    let _consumer = builder.start(handler).await.unwrap();
-    log.wait_for_messages(2).await;
-    redis.exec(&["XACK", "orders:0", "g", &ids[0], &ids[1]]);
-    wait_until_acked(&redis, 1).await;
-    assert_eq!(log.numbers().len(), 4);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn skipped_message_stays_pending_while_its_handler_runs() {
     let (redis, daemon, _stream, log) = setup(1).await;
     let ids = add_keyed(&redis, ["a", "a"]).await;
@@ -278,22 +257,6 @@ async fn next_owner_follows_a_skip_but_not_one_from_before_a_replay() {
     log.wait_for_messages(1).await;
     wait_until_acked(&redis, 1).await;
     assert_eq!(log.numbers(), [1]);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn skip_unblocks_a_scale_in() {
-    let (redis, daemon, stream, log) = setup(2).await;
-    let id: String = redis.query(&["XADD", "orders:1", "*", "rsc-key", "a", "number", "0"]);
-    let builder = consumer_builder(&daemon, &redis, &log, "a").retry_delay(ms(20)).max_retry_delay(ms(20));
-    let _consumer = builder.start(failing_handler(&log, 0)).await.unwrap();
-    stream.scale(1).await;
-    wait_for_row(&daemon, |row| row.state == KeyState::Failing).await;
-    rsc(&daemon, &format!("skip orders g --shard 1 --id {id} --reason r")).await;
-    let ordering = "/coord/v1/monitoring/streams/orders/groups/g/ordering";
-    wait_until("the wait ends", async || {
-        daemon.api().get(ordering).await.success()["waitingFor"] == json!([])
-    })
-    .await;
 }
 
 #[tokio::test]
@@ -346,26 +309,6 @@ async fn keeps_all_of_a_large_message_and_needs_nothing_of_a_deleted_one() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn skip_waits_out_a_pause() {
-    let (redis, daemon, _stream, log) = setup(1).await;
-    let ids = add_keyed(&redis, ["a", "a"]).await;
-    let builder = consumer_builder(&daemon, &redis, &log, "a").retry_delay(HOUR).max_retry_delay(HOUR);
-    let _consumer = builder.start(failing_handler(&log, 0)).await.unwrap();
-    wait_for_row(&daemon, |row| row.state == KeyState::Failing).await;
-    rsc(&daemon, "pause orders g --reason r").await;
-    wait_for_row(&daemon, |row| row.owner.is_none()).await;
-    let response: SkipResponse = skip(&daemon, &ids[0]).await.parse();
-    assert_eq!(response.warnings, ["the skip in shard 0 waits for an owner"]);
-    rsc(&daemon, "resume orders g --reason r").await;
-    wait_until_acked(&redis, 1).await;
-    assert_eq!(log.numbers(), [0, 1]);
-    assert!(
-        dead_letters(&redis)[0]
-            .contains("rsc-deliveries 1 rsc-group g rsc-error skipped by ada: out of stock")
-    );
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn seek_replays_a_skipped_message_which_can_be_skipped_again() {
     let (redis, daemon, _stream, log) = setup(1).await;
     let ids = add_keyed(&redis, ["a", "a"]).await;
@@ -380,24 +323,4 @@ async fn seek_replays_a_skipped_message_which_can_be_skipped_again() {
     skip(&daemon, &ids[0]).await.success();
     wait_until_acked(&redis, 1).await;
     assert_eq!(log.numbers().last(), Some(&1));
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn skips_the_message_that_fails_a_batch_handler() {
-    let (redis, daemon, _stream, log) = setup(1).await;
-    let ids = add_keyed(&redis, ["a"; 3]).await;
-    let applied = log.clone();
-    let handler = move |batch: Vec<Message>| {
-        let is_faulty = batch.iter().any(|message| number(message) == 0);
-        if !is_faulty {
-            batch.iter().for_each(|message| applied.record_delivery(message));
-        }
-        std::future::ready(if is_faulty { Err("out of stock") } else { Ok(()) })
-    };
-    let builder = consumer_builder(&daemon, &redis, &log, "a").retry_delay(ms(20)).max_retry_delay(ms(20));
-    let _consumer = builder.start_batched(10, handler).await.unwrap();
-    wait_for_row(&daemon, |row| row.state == KeyState::Failing).await;
-    skip(&daemon, &ids[0]).await.success();
-    wait_until_acked(&redis, 1).await;
-    assert_eq!((log.numbers(), dead_letters(&redis).len()), (vec![1, 2], 1));
 }

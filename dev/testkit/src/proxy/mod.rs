@@ -8,7 +8,6 @@ mod relay;
 use std::net::{TcpListener, TcpStream};
 use std::sync::Arc;
 use std::thread;
-use std::time::Duration;
 
 use tokio::sync::Notify;
 use tokio::time::timeout;
@@ -75,11 +74,6 @@ impl Proxy {
     /// Limits the total bandwidth of replies. Zero removes the limit.
     pub fn limit_bandwidth(&self, bytes_per_second: u32) {
         self.shared.update(|state| state.bytes_per_second = bytes_per_second);
-    }
-
-    /// Closes connections on which the server sends nothing for `duration`. Zero disables this.
-    pub fn set_idle_timeout(&self, duration: Duration) {
-        self.shared.update(|state| state.idle_timeout = (!duration.is_zero()).then_some(duration));
     }
 
     /// Sets whether replies are discarded on all connections. Requests still reach the server.

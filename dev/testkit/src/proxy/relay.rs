@@ -64,7 +64,6 @@ pub(super) struct State {
     pub(super) stopped: bool,
     pub(super) partitioned: bool,
     pub(super) bytes_per_second: u32,
-    pub(super) idle_timeout: Option<Duration>,
     pub(super) disconnect_on_reply: bool,
     /// Connections with a lower id get no replies.
     pub(super) muted_below: u64,
@@ -202,7 +201,6 @@ impl Connection {
 
     fn forward_replies(&self, shared: &Shared) -> io::Result<()> {
         loop {
-            self.server.set_read_timeout(shared.state.lock().idle_timeout)?;
             let mut bytes = read_chunk(&self.server)?;
             if self.hook.lock().on_reply(&mut bytes).is_break() {
                 return Ok(());
