@@ -1,6 +1,5 @@
 //! State shared by all HTTP workers.
 
-use std::sync::Arc;
 use std::time::Instant;
 
 use actix_web::HttpRequest;

@@ -105,15 +105,6 @@ impl Deployment {
         Ok(())
     }
 
-    /// Kills the most recently started coordinator.
-    pub(crate) fn stop_coordinator(&mut self) -> Result<()> {
-        self.ports.pop();
-        let mut child = self.children.pop().context("no coordinator is running")?;
-        child.kill()?;
-        child.wait()?;
-        Ok(())
-    }
-
     /// Writes a production-like configuration with authentication enabled.
     fn configuration(&self) -> Result<PathBuf> {
         let path = self.directory.path().join("rsc.toml");

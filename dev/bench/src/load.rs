@@ -44,10 +44,6 @@ impl LoadConnection {
         self.round().await.map(drop)
     }
 
-    pub(crate) fn has_member(&self, path: &str) -> bool {
-        self.members.iter().any(|member| member.path == path)
-    }
-
     pub(crate) async fn open(port: u16, authorization: Option<&str>, members: Vec<Member>) -> Result<Self> {
         let connection = Connection::open(port, authorization).await?;
         Ok(LoadConnection {

@@ -6,8 +6,6 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 
 /// Returns the CPU time of a process's current threads.
-///
-/// Uses `schedstat` because the 10 ms resolution of `stat` is too coarse for a single join.
 pub(crate) fn cpu(pid: u32) -> Result<Duration> {
     let mut nanoseconds = 0;
     for thread in fs::read_dir(format!("/proc/{pid}/task")).with_context(|| format!("process {pid}"))? {
@@ -17,20 +15,11 @@ pub(crate) fn cpu(pid: u32) -> Result<Duration> {
     Ok(Duration::from_nanos(nanoseconds))
 }
 
-/// Returns the resident set size in bytes.
-pub(crate) fn memory(pid: u32) -> Result<u64> {
-    status_bytes(pid, "VmRSS:")
-}
-
 /// Returns the highest resident set size so far, in bytes.
 pub(crate) fn peak_memory(pid: u32) -> Result<u64> {
-    status_bytes(pid, "VmHWM:")
-}
-
-fn status_bytes(pid: u32, label: &str) -> Result<u64> {
     let status =
         fs::read_to_string(format!("/proc/{pid}/status")).with_context(|| format!("process {pid}"))?;
-    let line = status.lines().find_map(|line| line.strip_prefix(label)).context("/proc/…/status")?;
+    let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).context("/proc/…/status")?;
     let kilobytes: u64 = line.trim().trim_end_matches(" kB").parse()?;
     Ok(kilobytes * 1_024)
 }

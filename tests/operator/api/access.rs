@@ -2,9 +2,7 @@
 
 use reqwest::{Method, StatusCode};
 use rsc_protocol::ErrorCode;
-use rsc_testkit::{
-    Api, DEADLINE, Daemon, RawConnection, Response, group_path, join_request, monitoring_path,
-};
+use rsc_testkit::{Api, Daemon, RawConnection, Response, group_path, join_request, monitoring_path};
 use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt;
 

@@ -10,7 +10,6 @@ use rsc_actors::{ActorStatus, unhealthy_response, version_poll_interval};
 use rsc_group_core::{Group, ShardSet};
 use rsc_protocol::admin::GroupResponse;
 use rsc_protocol::{GroupKey, Timestamp};
-use rsc_store::{ReadResult, StoreError};
 use tokio::time::Instant;
 
 use super::Queries;

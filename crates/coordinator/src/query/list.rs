@@ -5,13 +5,12 @@ use std::time::Duration;
 
 use futures_util::TryStreamExt;
 use rsc_actors::error::Result;
-use rsc_protocol::GroupKey;
 use rsc_protocol::admin::GroupResponse;
 
 use super::Queries;
 use super::group::ListedGroup;
 use super::last_reads::Row;
-use super::lookup::{EntryState, StreamFilter, is_visible, lookup, lookup_all, may_be_visible, store_error};
+use super::lookup::{EntryState, StreamFilter, is_visible, lookup_all, may_be_visible, store_error};
 use crate::health::blocked;
 
 pub use rsc_protocol::instance::GroupList;

@@ -1,8 +1,6 @@
 //! Writes stay atomic and report the correct outcome when an ACL permission is missing.
 
-use crate::support::stores::{
-    HISTORY, METADATA, MUTEX, TOMBSTONE, largest_write, settings, store, stored_fields,
-};
+use crate::support::stores::{METADATA, MUTEX, TOMBSTONE, largest_write, settings, store, stored_fields};
 use crate::support::{create_group, expect_applied, group, lock_and_load, token};
 use rsc_group_core::{ShardSet, Tombstone};
 use rsc_protocol::monitoring::EntryId;

@@ -116,13 +116,6 @@ impl RawConnection {
         assert_eq!(self.read().await, 0, "{}", String::from_utf8_lossy(&self.buffer));
     }
 
-    /// Discards data until the server closes the connection.
-    pub async fn discard_until_closed(&mut self) {
-        while self.read().await > 0 {
-            self.buffer.clear();
-        }
-    }
-
     async fn read(&mut self) -> usize {
         let reading = self.stream.read_buf(&mut self.buffer);
         timeout(DEADLINE, reading).await.unwrap().unwrap_or(0)

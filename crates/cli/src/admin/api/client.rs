@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use percent_encoding::percent_decode_str;
-use reqwest::{Method, RequestBuilder, Response, StatusCode};
+use reqwest::{Method, RequestBuilder, StatusCode};
 use rsc_client::http::{Decoded, Probe, TransportError, client_builder, decode, parse_base_url};
 use rsc_process::connection::CoordinatorArguments;
 use rsc_protocol::ErrorCode;
