@@ -13,7 +13,7 @@ use rsc_protocol::{GroupKey, Timestamp};
 use tokio::time::Instant;
 
 use super::Queries;
-use super::views::{self, group_response};
+use super::views::group_response;
 use crate::health::blocked;
 use crate::stream::groups::load_group;
 
