@@ -284,7 +284,7 @@ async fn replayed_shard_is_not_stranded() {
     redis.exec(&["XGROUP", "SETID", "orders:1", "g", "$"]);
     resize(&stream, 1).await;
     expect(&cli, "create orders late", 0, &[]).await;
-    expect(&cli, "describe orders late --shard 1", 0, &["is replayed", "3 messages left"]).await;
+    expect(&cli, "describe orders late", 0, &["removed shard 1", "3 messages left"]).await;
     let offsets = api.get(&format!("{}/offsets", monitoring_path(stream.group()))).await.success();
     assert_eq!(offsets["unreadDeprecatedShards"], json!([]));
     assert_eq!(Tool::on(&redis).doctor().await.level("shard.unread"), None);

@@ -125,7 +125,7 @@ async fn paused_shard_is_reported_as_paused_and_delays_a_scale_in() {
     assert_eq!((&shard["state"], problems.len()), (&json!("PAUSED"), 1), "{assignments}");
     assert!(shard["until"].is_string() && shard["until"] == problems[0]["until"], "{assignments}");
     expect(&cli, "groups", 0, "PAUSED").await;
-    expect(&cli, "describe orders g", 0, "1 member reads 1 shard, with 1 paused").await;
+    expect(&cli, "describe orders g", 0, "1 member reads 1 shard").await;
     let id = stream.scale(1).await;
     stream.wait_for(&id, MigrationState::Draining).await;
     expect(&cli, "describe orders g", 0, "should continue: rsc resume orders g").await;

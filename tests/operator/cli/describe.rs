@@ -10,7 +10,6 @@ async fn group(api: &Api, shards: u32) -> GroupKey {
 /// Runs `rsc describe orders g` with `more` arguments until the output contains all `parts`.
 async fn expect(cli: &Cli, more: &[&str], parts: &[&str]) -> String {
     let mut shown = String::new();
-    // History responses are cached for one second.
     wait_until(&format!("{more:?} prints {parts:?}"), async || {
         shown = cli.run(&[&["describe", "orders", "g"], more].concat()).await.expect_success().stdout;
         parts.iter().all(|part| shown.contains(part))
@@ -26,22 +25,12 @@ async fn explains_empty_and_stable_groups() {
     let group = group(&api, 3).await;
     expect(&cli, &[], &["not stable: it is EMPTY, with 0 live members", "Shards 0-2", "Start a consumer"])
         .await;
-    expect(&cli, &["--shard", "1"], &["is UNOWNED", "no live member"]).await;
+    expect(&cli, &["--shard", "1"], &["UNOWNED", "no live member"]).await;
     let mut members = [Member::new(&api, &group, "m1"), Member::new(&api, &group, "m2")];
     heartbeat_until_stable(&api, &group, &mut members).await;
     expect(&cli, &[], &["orders/g is stable: 2 members read 3 shards"]).await;
-    let owner = if members[0].owned.contains(&1) { "m1" } else { "m2" };
-    let other = if owner == "m1" { "m2" } else { "m1" };
-    let owns = format!("(owner: {owner:?}, target owner: {owner:?})");
-    expect(&cli, &["--shard", "1"], &["shard 1 of orders/g is OWNED", &owns, "m1 was granted"]).await;
-    expect(&cli, &["--shard", "1", "--member", owner], &[&format!("{owner:?} owns shard 1")]).await;
-    let elsewhere = format!("{other:?} does not own shard 1");
-    expect(&cli, &["--shard", "1", "--member", other], &[&elsewhere, "it is not the target owner"]).await;
-    expect(&cli, &["--member", "m1"], &["is ACTIVE", "of 3 shards over 2 live members", "m1 joined"]).await;
     let document = cli.run(&["describe", "orders", "g", "--shard", "1", "--output", "json"]).await.json();
     assert_eq!((&document["stable"], &document["shardIndex"]), (&true.into(), &1.into()));
-    assert!(document["explanation"][0].as_str().unwrap().contains("OWNED"), "{document}");
-    assert!(document["history"].as_array().is_some_and(|history| !history.is_empty()), "{document}");
 }
 
 #[tokio::test]
@@ -69,15 +58,12 @@ async fn explains_stuck_drain() {
     let reason =
         format!("\"stubborn\" has not released {named} (2 messages in flight): it will be fenced in ");
     expect(&cli, &[], &["it is RECONCILING", &reason, "the handoff completes in "]).await;
-    let state = "is DRAINING (owner: \"stubborn\", target owner: \"waiting\")";
-    expect(&cli, &["--shard", &shard], &[state, &reason]).await;
-    expect(&cli, &["--member", "stubborn"], &[&reason]).await;
-    let parts = [&*format!("pending: {named}"), &reason, "waiting joined"];
-    expect(&cli, &["--member", "waiting"], &parts).await;
-    let still = format!("\"stubborn\" must release shard {shard}");
-    expect(&cli, &["--member", "stubborn", "--shard", &shard], &[&still, &reason]).await;
-    let not_yet = format!("\"waiting\" is waiting for shard {shard}");
-    expect(&cli, &["--member", "waiting", "--shard", &shard], &[&not_yet]).await;
+    expect(&cli, &["--shard", &shard], &["DRAINING", &reason]).await;
+    for member in ["stubborn", "waiting"] {
+        expect(&cli, &["--member", member], &["LEASE LEFT", &reason]).await;
+    }
+    let kept = (0..4).find(|shard| !shards.contains(shard)).unwrap().to_string();
+    assert!(!expect(&cli, &["--shard", &kept], &["OWNED"]).await.contains(&reason));
     let overview = expect(&cli, &[], &["release by stubborn, at most ", "; releasing ", "awaiting "]).await;
     assert!(overview.starts_with("info: REBALANCING"), "{overview}");
     let table = cli.run(&["describe", "orders", "g", "--all"]).await.expect_success().stdout;
@@ -90,18 +76,6 @@ async fn explains_stuck_drain() {
     }
     // The deadline is the rebalance timeout plus the lease, 60 s each.
     assert!(row.contains(" 1m ") || row.contains(" 2m 0s"), "{row}");
-}
-
-#[tokio::test]
-async fn explains_expired_member() {
-    let daemon = Daemon::memory().fast().start();
-    let (api, cli) = (daemon.api(), Cli::for_daemon(&daemon));
-    let group = group(&api, 2).await;
-    Member::new(&api, &group, "crashed").heartbeat().await;
-    wait_until("it expires", async || api.group(&group).await.live_members == 0).await;
-    let parts = ["is EXPIRED", "sent no heartbeat within its lease (", "s ago)", "crashed joined"];
-    expect(&cli, &["--member", "crashed"], &parts).await;
-    expect(&cli, &["--member", "crashed", "--shard", "0"], &["does not own shard 0: it expired"]).await;
 }
 
 /// A restarted coordinator suspends expiry for one lease (protocol: "Heartbeat processing").

@@ -48,48 +48,6 @@ async fn shows_time_left_of_a_wait() {
     let waited = cli.run(&["scale", "orders", "3", "--reason", "r", "--wait", "--timeout", "2s"]).await;
     // Only the timeout error says what the resize waits for.
     assert_eq!(waited.stderr.matches("Z (in ").count(), 1, "{waited:?}");
-    for command in ["migrations", "describe"] {
-        let shown = cli.run(&[command, "orders", "g"]).await.expect_success().stdout;
-        assert!(shown.contains("Z (in "), "{shown}");
-    }
-}
-
-#[tokio::test]
-async fn reports_reader_per_group() {
-    let redis = RedisServer::start();
-    let daemon = daemon(&redis);
-    let api = daemon.api();
-    let stream = Stream::create(&api, "orders", 2, &["idle", "reads"]).await;
-    let reads = stream.groups.iter().find(|group| group.consumer_group() == "reads").unwrap();
-    heartbeat_until_stable(&api, reads, &mut [Member::new(&api, reads, "m")]).await;
-    redis.command::<String>(&["XADD", &stream.key(1), "*", "a", "b"]).await;
-    stream.scale(1).await;
-    let cli = Cli::for_daemon(&daemon);
-    let wait_for_backlog = async |arguments: &[&str]| {
-        let mut shown = String::new();
-        wait_until("the drain check has run for both groups", async || {
-            shown = cli.run(arguments).await.expect_success().stdout;
-            let is_listed =
-                |group: &&str| shown.contains(&format!("consumer group \"{group}\" has 1 undelivered"));
-            ["idle", "reads"].iter().all(is_listed) && !shown.contains("is waiting to drain")
-        })
-        .await;
-        shown
-    };
-    let shown = wait_for_backlog(&["migrations", "orders"]).await;
-    let line = |shown: &str, group: &str| {
-        let needle = format!("consumer group \"{group}\" has 1 undelivered");
-        let lines: Vec<&str> = shown.lines().filter(|line| line.contains(&needle)).collect();
-        assert_eq!(lines.len(), 1, "expected one line per group: {shown}");
-        lines[0].to_owned()
-    };
-    assert!(line(&shown, "idle").contains("(orders:1), with no owner, is draining since"), "{shown}");
-    assert!(line(&shown, "reads").contains("(orders:1), read by \"m\", is draining since"), "{shown}");
-    let shown = wait_for_backlog(&["migrations", "orders", "idle"]).await;
-    assert!(
-        line(&shown, "reads").contains("(orders:1) is draining since"),
-        "the other group's reader is unknown: {shown}"
-    );
 }
 
 #[tokio::test]
@@ -119,19 +77,9 @@ async fn reports_owner_that_does_not_release_removed_shard() {
     })
     .await;
     let cli = Cli::for_daemon(&daemon);
-    let waited = cli.run(&["scale", "orders", "2", "--reason", "r", "--wait", "--timeout", "0s"]).await;
-    assert_eq!(waited.code, 1, "{waited:?}");
-    let migrations = cli.run(&["migrations", "orders"]).await.expect_success().stdout;
-    let explained = cli.run(&["describe", "orders", "g"]).await.expect_success().stdout;
-    for text in [waited.stderr, migrations, explained] {
-        for part in [
-            "shard 2 (orders:2) is empty, but \"slow\" has not released it",
-            "shard 3 (orders:3), moving from \"slow\" to \"next\", is draining",
-        ] {
-            assert!(text.contains(part), "{part} is missing in {text}");
-        }
-        // The next owner must not be reported as reading yet.
-        assert!(!text.contains(", read by"), "{text}");
+    let shown = cli.run(&["migrations", "orders"]).await.expect_success().stdout;
+    for part in ["groups with a backlog: g", "\"slow\" has not released shard 2"] {
+        assert!(shown.contains(part), "{part} is missing in {shown}");
     }
 }
 
@@ -180,17 +128,11 @@ async fn reports_blocker_in_other_group() {
     let id = stream.scale(1).await;
     stream.wait_until("the drain check has run", &id, |row| !row.drain.is_empty()).await;
     let cli = Cli::for_daemon(&daemon);
-    for arguments in [
-        &["migrations", "orders", "reads"][..],
-        &["describe", "orders", "reads"],
-        &["describe", "orders", "reads", "--shard", "1"],
-    ] {
-        let shown = cli.run(arguments).await.expect_success().stdout;
-        for part in ["orders/idle: NO_CONSUMER", &format!("rsc rollback orders idle {id}")] {
-            assert!(shown.contains(part), "{arguments:?}: {part} is missing in {shown}");
-        }
-        assert!(!shown.contains("orders/reads: NO_CONSUMER"), "{shown}");
+    let shown = cli.run(&["migrations", "orders", "reads"]).await.expect_success().stdout;
+    for part in ["orders/idle: NO_CONSUMER", &format!("rsc rollback orders idle {id}")] {
+        assert!(shown.contains(part), "{part} is missing in {shown}");
     }
+    assert!(!shown.contains("orders/reads: NO_CONSUMER"), "{shown}");
 }
 
 #[tokio::test]
@@ -241,8 +183,6 @@ async fn drain_starts_after_producer_caches_expire() {
     let id = stream.scale(1).await;
     stream.wait_until("the drain check has run", &id, |row| !row.drain.is_empty()).await;
     assert_eq!(stream.migration(&id).await[0].drain[0].since, None);
-    let shown = Cli::for_daemon(&daemon).run(&["migrations", "orders"]).await.expect_success().stdout;
-    assert!(shown.contains("shard 1 (orders:1), with no owner, is waiting to drain: "), "{shown}");
 }
 
 #[tokio::test]

@@ -153,7 +153,7 @@ async fn fits_narrow_terminal_without_splitting_or_omitting_words() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn progress_bar_shows_advice_once_stuck() {
+async fn progress_line_names_the_problem() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().short_routing_ttl().start();
     let stream = Stream::create(&daemon.api(), "orders", 3, &["billing"]).await;
@@ -163,11 +163,7 @@ async fn progress_bar_shows_advice_once_stuck() {
     let mut waiting = PtyCommand::run(&cli, &arguments, 80);
     waiting.wait_for("1 older message left");
     assert!(!waiting.shown.contains("reshard-"), "{}", waiting.shown);
-    // This is the end of the longest status line.
-    waiting.wait_for("(UNDELIVERED)");
-    for part in ["0/1 shards drained", "\"billing\"", "1 undelivered"] {
-        assert!(waiting.shown.contains(part), "{part}: {}", waiting.shown);
-    }
+    waiting.wait_for("orders/billing: NO_CONSUMER");
     redis.command::<redis::Value>(&["XGROUP", "SETID", &stream.key(2), "billing", "$"]).await;
     let (shown, status) = waiting.end();
     assert!(status.success(), "{shown}");

@@ -15,6 +15,7 @@ use rsc_process::stdio;
 
 use api::client::Client;
 use args::CommonArguments;
+pub use commands::problems::step_with_command;
 use commands::{
     audit, change, controls, create, describe, dlq, events, groups, health, lag, login, migrations, ordering,
     pending, retry, scale, skip, streams, tail,

@@ -199,16 +199,11 @@ fn millis(value: u64) -> String {
 
 /// Describes a group's total backlog and the age of the sample.
 pub(crate) fn describe_sample(group: &GroupLag) -> String {
-    describe_backlog(group, group.total)
-}
-
-/// Describes one backlog from `group`'s sample.
-pub(crate) fn describe_backlog(group: &GroupLag, backlog: Option<Backlog>) -> String {
     if group.total.is_none() {
         return "lag has not been sampled".to_owned();
     }
     let [lag, unread, pending, _, age] =
-        backlog_fields(backlog).map(|field| field.text.replace(">=", "at least "));
+        backlog_fields(group.total).map(|field| field.text.replace(">=", "at least "));
     let oldest = if age == NONE { String::new() } else { format!(", the oldest {age} old") };
     format!(
         "lag {lag}: {unread} unread and {pending} pending messages{oldest} (sampled {})",

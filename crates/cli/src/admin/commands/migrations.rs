@@ -1,17 +1,16 @@
-//! `rsc migrations`, and the progress report that `scale` and `describe` share with it.
+//! `rsc migrations`, and the progress report that `scale` shares with it.
 //!
 //! A migration is the record that each group stores for one resize of its stream.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use clap::Args;
 use rsc_process::time::local_time;
 use rsc_protocol::Timestamp;
-use rsc_protocol::resize::{DrainRow, DrainWait, MigrationResponse, MigrationState, MigrationsResponse};
+use rsc_protocol::resize::{MigrationResponse, MigrationState, MigrationsResponse};
 use rsc_protocol::time::due;
 use serde_json::{Value, json};
 
-use super::drains::{DrainSummary, ShardKeys, describe_reader};
 use super::problems;
 use crate::admin::api::client::{Client, monitoring_path};
 use crate::admin::args::CommonArguments;
@@ -113,74 +112,21 @@ pub(crate) fn describe_change(row: &MigrationResponse) -> String {
     row.kind.label(to).unwrap_or_else(|| format!("{from} -> {to}"))
 }
 
-/// Describes what a migration is waiting for, with the time left if it is known.
-fn describe_migration_wait(row: &MigrationResponse, now: Timestamp) -> String {
-    match row.waits_until.filter(|until| *until > now) {
-        Some(until) => format!("{} ({})", row.waits_for, due(until, now)),
-        None => row.waits_for.clone(),
-    }
-}
-
-/// Describes what running migrations are waiting for, as escaped lines.
-///
-/// Each row lists the backlog of all consumer groups but only its own group's readers, so a backlog
-/// is reported once, from the owning group's row if present.
+/// Returns an escaped line for each running migration, with the coordinator's reason for its wait.
 pub(crate) fn describe_progress(rows: &[MigrationResponse], now: Timestamp) -> Vec<String> {
-    let running: Vec<&MigrationResponse> = rows.iter().filter(|row| !row.state.is_terminal()).collect();
     let mut lines = Vec::new();
-    for row in running.iter().filter(|row| !row.waits_for.is_empty()) {
-        let reason = describe_migration_wait(row, now);
-        lines.push(format!("{} of group {} is waiting: {reason}", row.resharding_id, row.consumer_group));
-    }
-    lines.extend(describe_unreleased_shards(&running));
-    lines.extend(summarise_backlogs(&running).lines(now));
-    lines.iter().map(|line| escaped(line)).collect()
-}
-
-/// Returns a line for each member that still owns shards that are fully drained.
-fn describe_unreleased_shards(running: &[&MigrationResponse]) -> Vec<String> {
-    let mut by_owner = BTreeMap::<&str, ShardKeys<'_>>::new();
-    for row in running {
-        for shard in row.drain.iter().filter(|shard| awaits_release(row, shard)) {
-            by_owner.entry(shard.owner.as_deref().unwrap_or_default()).or_default().insert(shard);
+    for row in rows.iter().filter(|row| !row.state.is_terminal() && !row.waits_for.is_empty()) {
+        let mut line =
+            format!("{} of group {} is waiting: {}", row.resharding_id, row.consumer_group, row.waits_for);
+        if let Some(until) = row.waits_until.filter(|until| *until > now) {
+            line += &format!(" ({})", due(until, now));
         }
-    }
-    let mut lines = Vec::new();
-    for (owner, keys) in by_owner {
-        let are = keys.verb("is", "are");
-        let them = keys.verb("it", "them");
-        lines.push(format!("  {} {are} empty, but {owner:?} has not released {them}", keys.named()));
+        let waits = row.drain.iter().flat_map(|shard| &shard.waits_for);
+        let groups: BTreeSet<&str> = waits.map(|wait| wait.consumer_group.as_str()).collect();
+        if !groups.is_empty() {
+            line += &format!("; groups with a backlog: {}", Vec::from_iter(groups).join(", "));
+        }
+        lines.push(escaped(&line));
     }
     lines
-}
-
-/// Collects each consumer group's backlog on each removed shard once.
-fn summarise_backlogs<'r>(running: &[&'r MigrationResponse]) -> DrainSummary<'r> {
-    let mut summary = DrainSummary::default();
-    let mut reported = BTreeSet::new();
-    // A group's own row goes first, because only that row names the member that reads the shard.
-    for row in running {
-        for (shard, wait) in waits(row).filter(|(_, wait)| wait.consumer_group == row.consumer_group) {
-            if reported.insert((shard.shard_index, &wait.consumer_group)) {
-                summary.add(shard, wait, format!(", {},", describe_reader(shard)));
-            }
-        }
-    }
-    for (shard, wait) in running.iter().flat_map(|row| waits(row)) {
-        if reported.insert((shard.shard_index, &wait.consumer_group)) {
-            summary.add(shard, wait, String::new());
-        }
-    }
-    summary
-}
-
-/// Returns whether a shard is fully drained but not yet released by its owner.
-pub(crate) fn awaits_release(row: &MigrationResponse, shard: &DrainRow) -> bool {
-    shard.owner.is_some() && row.retired_shards.iter().any(|retired| retired.shard_index == shard.shard_index)
-}
-
-/// Returns each removed shard that is not empty, once for every consumer group that it waits for.
-fn waits(row: &MigrationResponse) -> impl Iterator<Item = (&DrainRow, &DrainWait)> {
-    let backlog = row.drain.iter().filter(|shard| !shard.empty);
-    backlog.flat_map(|shard| shard.waits_for.iter().map(move |wait| (shard, wait)))
 }

@@ -71,13 +71,10 @@ fn describe_outcome(
 
 /// Describes the shards that a group must finish after a resize to keep key order.
 ///
-/// Returns one line per owner of the blocking shards that match `filter`.
-pub(super) fn describe_key_order_wait(
-    status: &OrderStatus,
-    filter: impl Fn(&BlockingShard) -> bool,
-) -> Vec<String> {
+/// Returns one line per owner of the blocking shards.
+pub(super) fn describe_key_order_wait(status: &OrderStatus) -> Vec<String> {
     let Some(epoch) = status.next_epoch else { return Vec::new() };
-    let shards = describe_shards(status.waiting_for.iter().filter(|shard| filter(shard)));
+    let shards = describe_shards(&status.waiting_for);
     shards
         .iter()
         .map(|shards| format!("newer messages wait for {shards}, from before epoch {epoch}"))

@@ -39,7 +39,7 @@ pub(super) fn tone(severity: Severity) -> Tone {
 }
 
 /// Returns the escaped line with a problem's severity, `prefix`, kind and title.
-fn headline(prefix: &str, Problem { kind, severity, title, .. }: &Problem) -> String {
+pub(super) fn headline(prefix: &str, Problem { kind, severity, title, .. }: &Problem) -> String {
     let severity = wire_name(severity).to_lowercase();
     escaped(&format!("{severity}: {prefix}{}: {title}", wire_name(kind)))
 }
@@ -63,13 +63,16 @@ fn lines<'p>(prefix: &str, names: Names<'_>, problems: impl IntoIterator<Item = 
     lines
 }
 
-/// Returns the escaped text of a step, which ends with its command unless it has named that already.
+/// Returns the escaped line for a step.
 fn describe_step(step: &NextStep, names: Names<'_>) -> String {
-    let command = command(&step.action, names);
-    if step.text.contains(&command) {
-        return escaped(&format!("next step: {}", step.text));
-    }
-    escaped(&format!("next step: {}: {command}", step.text))
+    escaped(&format!("next step: {}", step_with_command(step, names.stream, names.group)))
+}
+
+/// Returns the unescaped text of a step, which ends with its command unless it has named that already.
+#[must_use]
+pub fn step_with_command(step: &NextStep, stream: &str, group: &str) -> String {
+    let command = command(&step.action, Names { stream, group });
+    if step.text.contains(&command) { step.text.clone() } else { format!("{}: {command}", step.text) }
 }
 
 /// Returns the command that performs `action`.

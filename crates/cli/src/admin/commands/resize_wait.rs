@@ -169,7 +169,7 @@ impl<'a> ResizeWaiter<'a> {
                     let draining = status.drain_waits().filter(|(_, wait)| wait.coordinated);
                     groups.extend(draining.map(|(_, wait)| wait.consumer_group.clone()));
                     found = problems::fetch_for_resize(self.client, &self.stream).await;
-                    progress.show(status, &found, &describe_waits(status, &found));
+                    progress.show(status, &found);
                 }
                 Err(error)
                     if error.exit == Exit::Unreachable && last_response.elapsed() < UNREACHABLE_TIMEOUT =>
@@ -228,17 +228,11 @@ impl<'a> ResizeWaiter<'a> {
             "{subject} did not complete within {}, and was not cancelled",
             humantime::format_duration(self.timeout.unwrap_or_default())
         )];
-        lines.extend(describe_waits(status, found));
+        lines.extend(describe_progress(&status.migrations, local_time()));
+        lines.extend(describe_waiting_groups(&status.groups));
+        lines.extend(problems::describe_groups(found));
         CommandError::failed(lines.join("\n"))
     }
-}
-
-/// Describes what the resize waits for, and the problems that may be the cause, as escaped lines.
-fn describe_waits(status: &ResizeStatus, found: &[GroupProblems]) -> Vec<String> {
-    let mut lines = describe_progress(&status.migrations, local_time());
-    lines.extend(describe_waiting_groups(&status.groups));
-    lines.extend(problems::describe_groups(found));
-    lines
 }
 
 fn check_not_rolled_back(rows: &[MigrationResponse]) -> CommandResult {
@@ -272,7 +266,7 @@ fn describe_waiting_groups<'g>(
 ) -> Vec<String> {
     let of_group = |(group, status): (&String, &OrderStatus)| {
         let note = if status.has_consumers { "" } else { " has no consumers" };
-        let lines = describe_key_order_wait(status, |_| true);
+        let lines = describe_key_order_wait(status);
         lines.iter().map(|line| escaped(&format!("group {group}{note}: {line}"))).collect::<Vec<_>>()
     };
     groups.into_iter().flat_map(of_group).collect()

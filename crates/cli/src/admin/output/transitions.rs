@@ -24,7 +24,7 @@ pub(crate) fn describe_entry(entry: &Value) -> Vec<String> {
 }
 
 /// Describes a transition. The caller must escape the text.
-pub(crate) fn describe_transition(transition: &Transition) -> String {
+fn describe_transition(transition: &Transition) -> String {
     match transition {
         Transition::GroupCreated { shard_count } => {
             format!("the group was created with {}", pluralize(*shard_count, "shard"))
@@ -37,7 +37,7 @@ pub(crate) fn describe_transition(transition: &Transition) -> String {
         }
         Transition::MemberLeaving { member_id } => format!("{member_id} started leaving"),
         Transition::MemberGone { member_id, cause, held } => {
-            format!("{member_id} {}{}", describe_termination(Some(*cause)), describe_owned(held))
+            format!("{member_id} {}{}", describe_termination(*cause), describe_owned(held))
         }
         Transition::TargetChanged { members: 0, .. } => "no members are left to own shards".to_owned(),
         Transition::TargetChanged { moved, members } => format!(
@@ -83,74 +83,21 @@ fn describe_owned(ranges: &str) -> String {
 }
 
 /// Describes a termination cause as a phrase that follows the member's name.
-pub(crate) fn describe_termination(cause: Option<Termination>) -> &'static str {
+fn describe_termination(cause: Termination) -> &'static str {
     match cause {
-        Some(Termination::Left) => "left",
-        Some(Termination::LeaseExpired) => "expired: it sent no heartbeat within its lease",
-        Some(Termination::ProcessEnded) => "expired: its process ended without leaving",
-        Some(Termination::RebalanceTimeout) => "was fenced: it did not release shards in time",
-        Some(Termination::NotSynchronised) => "was fenced: it did not resynchronise in time",
-        Some(Termination::OwnershipViolation) => "was fenced: it reported shards that it was not granted",
-        Some(Termination::Evicted) => "was evicted by an operator",
-        None => "was terminated",
+        Termination::Left => "left",
+        Termination::LeaseExpired => "expired: it sent no heartbeat within its lease",
+        Termination::ProcessEnded => "expired: its process ended without leaving",
+        Termination::RebalanceTimeout => "was fenced: it did not release shards in time",
+        Termination::NotSynchronised => "was fenced: it did not resynchronise in time",
+        Termination::OwnershipViolation => "was fenced: it reported shards that it was not granted",
+        Termination::Evicted => "was evicted by an operator",
     }
 }
 
 fn shards_named(ranges: &str) -> String {
     let is_one = !ranges.contains(['-', ',']);
     format!("{} {ranges}", if is_one { "shard" } else { "shards" })
-}
-
-/// Returns whether the transition explicitly lists `shard`.
-pub(crate) fn is_about_shard(transition: &Transition, shard: u32) -> bool {
-    match transition {
-        Transition::Granted { shards, .. }
-        | Transition::Released { shards, .. }
-        | Transition::Held { shards, .. }
-        | Transition::MemberSuperseded { held: shards, .. }
-        | Transition::MemberGone { held: shards, .. } => contains(shards, shard),
-        _ => false,
-    }
-}
-
-/// Returns whether the transition names the member `id`.
-pub(crate) fn is_about_member(transition: &Transition, id: &str) -> bool {
-    match transition {
-        Transition::Granted { member_id, .. }
-        | Transition::Released { member_id, .. }
-        | Transition::Held { member_id, .. }
-        | Transition::Warning { member_id, .. } => member_id == id,
-        _ => changed_member(transition) == Some(id),
-    }
-}
-
-/// Returns the member, if the transition changes the group's membership.
-pub(crate) fn changed_member(transition: &Transition) -> Option<&str> {
-    match transition {
-        Transition::MemberJoined { member_id }
-        | Transition::MemberRejoined { member_id }
-        | Transition::MemberRestarted { member_id }
-        | Transition::MemberSuperseded { member_id, .. }
-        | Transition::MemberLeaving { member_id }
-        | Transition::MemberGone { member_id, .. } => Some(member_id),
-        _ => None,
-    }
-}
-
-fn contains(ranges: &str, shard: u32) -> bool {
-    ranges.split(',').any(|range| {
-        let (first, last) = range.split_once('-').unwrap_or((range, range));
-        match (first.parse::<u32>(), last.parse::<u32>()) {
-            (Ok(first), Ok(last)) => (first..=last).contains(&shard),
-            _ => false,
-        }
-    })
-}
-
-/// Returns the transitions of a history entry that this version knows.
-pub(crate) fn transitions(entry: &Value) -> impl Iterator<Item = Transition> {
-    let list = entry["transitions"].as_array().into_iter().flatten();
-    list.filter_map(|json| Transition::deserialize(json).ok())
 }
 
 #[cfg(test)]
@@ -175,14 +122,5 @@ mod tests {
             ]
         );
         assert_eq!(describe_entry(&json!("scrawl")), ["\"scrawl\""]);
-    }
-
-    #[test]
-    fn finds_shard_in_ranges() {
-        for (ranges, shard, expected) in
-            [("0-3,7", 2, true), ("0-3,7", 7, true), ("0-3,7", 5, false), ("", 0, false), ("x", 0, false)]
-        {
-            assert_eq!(contains(ranges, shard), expected, "{ranges} {shard}");
-        }
     }
 }

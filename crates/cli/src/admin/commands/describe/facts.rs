@@ -3,11 +3,12 @@
 use rsc_protocol::admin::{GroupResponse, GroupState};
 use rsc_protocol::diagnostics::{Assignments, ShardState};
 use rsc_protocol::instance::ActorState;
+use rsc_protocol::problems::Severity;
 use rsc_protocol::time::{ago, due};
 use rsc_protocol::{Timestamp, pluralize};
 use serde::Deserialize;
 
-use super::explain::GroupDetails;
+use super::details::GroupDetails;
 use crate::admin::commands::controls::format_millis;
 use crate::admin::commands::lag::{backlog_fields, describe_sample, rate};
 use crate::admin::commands::migrations::describe_change;
@@ -27,6 +28,30 @@ pub(super) struct ActorStatus {
     restarts: u64,
     last_transaction_ms: Option<u64>,
     redis_time_behind_ms: Option<i64>,
+}
+
+/// Returns a line such as `orders/billing is stable: 2 members read 8 shards`.
+pub(super) fn headline(GroupDetails { name, assignments, members, .. }: &GroupDetails) -> String {
+    let live = members.live().count() as u64;
+    let state = format!("{}, with {}", wire_name(assignments.state), pluralize(live, "live member"));
+    if assignments.blocked.is_some() {
+        return format!("{name} is unavailable; its last persisted state is {state}");
+    }
+    if assignments.state != GroupState::Stable {
+        return format!("{name} is not stable: it is {state}");
+    }
+    let caveat = match assignments.problems.first().map(|problem| problem.severity) {
+        Some(Severity::Error) => " but degraded",
+        Some(Severity::Warning) => " but needs attention",
+        Some(Severity::Info) | None => "",
+    };
+    let owned = assignments.shards.iter().filter(|shard| shard.state == ShardState::Owned).count();
+    let verb = if live == 1 { "reads" } else { "read" };
+    format!(
+        "{name} is stable{caveat}: {} {verb} {}",
+        pluralize(live, "member"),
+        pluralize(owned as u64, "shard")
+    )
 }
 
 /// Prints one row for each fact about a group. Those on the coordinator's internals need `shows_all`.
@@ -55,6 +80,9 @@ pub(super) fn print(
     }
     if let Some(row) = &details.migration {
         add("resize", format!("{}: {}, {}", row.resharding_id, describe_change(row), migration_state(row)));
+    }
+    if let Some(ordering) = details.ordering.as_ref().filter(|ordering| !ordering.replaying.is_empty()) {
+        add("replaying", format!("removed {}", ordering.replaying.describe()));
     }
 
     add("backlog", describe_sample(lag));

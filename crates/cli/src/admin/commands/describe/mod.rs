@@ -1,6 +1,6 @@
 //! `rsc describe`.
 
-mod explain;
+mod details;
 mod facts;
 mod members;
 mod shards;
@@ -8,11 +8,12 @@ mod shards;
 use clap::Args;
 use rsc_protocol::admin::{GroupResponse, GroupState};
 use rsc_protocol::diagnostics::{MemberRow, ShardRow};
-use rsc_protocol::monitoring::HistoryEntry;
+use rsc_protocol::problems::{Problem, ProblemKind};
 use serde_json::{Value, json};
 
-use self::explain::{GroupDetails, describe_event, recent_events};
+use self::details::GroupDetails;
 use self::facts::ActorStatus;
+use super::ordering::describe_key_order_wait;
 use super::problems;
 use crate::admin::api::client::{Client, monitoring_path};
 use crate::admin::args::{CommonArguments, GroupArguments};
@@ -33,10 +34,10 @@ const MAX_PROBLEMS: usize = 5;
 pub struct DescribeArguments {
     #[command(flatten)]
     group: GroupArguments,
-    /// Explain this shard
+    /// Show only this shard and its problems
     #[arg(long, value_name = "INDEX")]
     shard: Option<u32>,
-    /// Explain this member
+    /// Show only this member and its problems
     #[arg(long, value_name = "ID")]
     member: Option<String>,
     /// List every problem, member and shard, with all columns; also show the metadata version and the actor
@@ -69,11 +70,6 @@ pub(crate) async fn describe(
     let actor = client.get::<ActorStatus>(&monitoring_path(stream, group, &["actor"]), &[]).await?;
     let shard = arguments.shard.map(|index| details.find_shard(index)).transpose()?;
     let member = arguments.member.as_ref().map(|id| details.find_member(id)).transpose()?;
-    let is_whole_group = shard.is_none() && member.is_none();
-    let mut events = Vec::new();
-    if !is_whole_group {
-        events = recent_events(client, arguments, &details.assignments).await?;
-    }
 
     if screen.is_json() {
         let assignments = &details.assignments;
@@ -84,7 +80,6 @@ pub(crate) async fn describe(
             "stable": assignments.state == GroupState::Stable && assignments.blocked.is_none(),
             "shardIndex": arguments.shard,
             "memberId": arguments.member,
-            "explanation": details.explain(shard, member),
             "problems": assignments.problems,
             "group": parsed(&summary.text),
             "members": details.members.members,
@@ -93,12 +88,11 @@ pub(crate) async fn describe(
             "ordering": details.ordering,
             "migration": details.migration,
             "actor": parsed(&actor.text),
-            "history": events,
         });
         return screen.json(&document.to_string());
     }
-    if !is_whole_group {
-        return print_selected(screen, arguments, &details, shard, member, &events);
+    if shard.is_some() || member.is_some() {
+        return print_selected(screen, &details, shard, member);
     }
     print_overview(screen, &details, arguments.all)?;
     Screen::write("")?;
@@ -124,7 +118,11 @@ fn print_overview(screen: &Screen, details: &GroupDetails, shows_all: bool) -> C
         Screen::write("")?;
     }
 
-    let lines = details.explain_group();
+    let mut lines = vec![facts::headline(details)];
+    for row in &details.assignments.invariant_violations {
+        lines.push(format!("invariant violated: {}: {} (run rsc doctor)", row.invariant, row.detail));
+    }
+    lines.extend(details.ordering.iter().flat_map(describe_key_order_wait));
     let max_lines = if shows_all { usize::MAX } else { MAX_ROWS };
     lines.iter().take(max_lines).try_for_each(|line| screen.print(&escaped(line)))?;
     print_omitted(screen, lines.len().saturating_sub(max_lines), "line")?;
@@ -134,16 +132,19 @@ fn print_overview(screen: &Screen, details: &GroupDetails, shows_all: bool) -> C
     Ok(())
 }
 
-/// Prints the explanation of the shard or member, its row and its recent `events`.
+/// Prints the problems that concern the shard or member, and its row.
 fn print_selected(
     screen: &Screen,
-    arguments: &DescribeArguments,
     details: &GroupDetails,
     shard: Option<&ShardRow>,
     member: Option<&MemberRow>,
-    events: &[HistoryEntry],
 ) -> CommandResult {
-    details.explain(shard, member).iter().try_for_each(|line| screen.print(&escaped(line)))?;
+    let found = details.assignments.problems.iter().filter(|problem| {
+        concerns_whole_group(problem)
+            || shard.is_some_and(|shard| concerns_shard(problem, shard))
+            || member.is_some_and(|member| concerns_member(problem, member))
+    });
+    problems::print(screen, &problems::describe(details.names(), found))?;
     if let Some(shard) = shard {
         Screen::write("")?;
         shards::print_in_full(screen, &details.assignments, [shard])?;
@@ -152,10 +153,23 @@ fn print_selected(
         Screen::write("")?;
         members::print_in_full(screen, &details.members, [member])?;
     }
-    if !events.is_empty() {
-        screen.print("\nrecent events:")?;
-    }
-    events.iter().try_for_each(|event| screen.print(&escaped(&describe_event(&event.entry, arguments))))
+    Ok(())
+}
+
+fn concerns_whole_group(problem: &Problem) -> bool {
+    // The shards of a wait for key order are those that the others wait for.
+    problem.kind == ProblemKind::KeyOrderWait || (problem.member_id.is_none() && problem.shards.is_empty())
+}
+
+fn concerns_shard(problem: &Problem, shard: &ShardRow) -> bool {
+    let involved = [&shard.holder_member_id, &shard.target_member_id, &shard.held_by];
+    let is_of_member = matches!(problem.kind, ProblemKind::MemberMisbehaving | ProblemKind::MemberSilent);
+    problem.shards.contains(shard.shard_index) || (is_of_member && involved.contains(&&problem.member_id))
+}
+
+fn concerns_member(problem: &Problem, member: &MemberRow) -> bool {
+    problem.is_about(&member.member_id)
+        || problem.shards.iter().any(|shard| member.target_shards.contains(shard))
 }
 
 /// Says that `count` items are left out, if any are.
