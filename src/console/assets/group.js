@@ -64,9 +64,8 @@ export class GroupPage {
       onEvict: (member) => this.evict(member),
     });
     this.history = new History(this.group, this.tags);
-    this.migrations = new Migrations(this.group, this.tags, {
+    this.migrations = new Migrations(this.group, {
       canWrite: write,
-      onRemoveGroup: (name) => actions.removeFromRedis({ ...this.context(), group: { stream, name } }),
       onRollback: (migration) => actions.rollBack({ ...this.context(), migration }),
     });
     this.pending = new PendingKeys(this.group, session);

@@ -262,48 +262,15 @@ export class OverviewPage {
   /** Answers "is anything behind or stuck?". Never says no without current samples. */
   showVerdict() {
     const groups = this.groups ?? [];
-    const having = (kind) =>
-      groups.filter(({ problems = [] }) => problems.some((item) => item.kind === kind));
-    // A full Redis is named once, and not counted for each group.
-    const isOwnError = ({ kind, severity }) => severity === "ERROR" && kind !== "REDIS_MEMORY";
-    const isDegraded = (group) => group.problems?.some(isOwnError) && group.healthy && !group.flow.stale;
+    // A problem of Redis is named once, and not counted for each group.
+    const severityOf = ({ problems = [] }) => problems.find(({ kind }) => kind !== "REDIS_MEMORY")?.severity;
+    const having = (severity) => groups.filter((group) => severityOf(group) === severity);
     const isUnsampled = ({ healthy, flow }) => healthy && !flow.total && !flow.stale;
     // The most severe finding comes first and decides the colour.
     const findings = [
-      { items: groups.filter(isDegraded), kind: "bad", one: "is degraded", many: "are degraded" },
-      {
-        items: having("UNAVAILABLE"),
-        kind: "bad",
-        one: "is unavailable",
-        many: "are unavailable",
-      },
+      { items: having("ERROR"), kind: "bad", one: "is degraded", many: "are degraded" },
       { items: this.missing, kind: "bad", one: "has no metadata", many: "have no metadata" },
-      { items: having("SAMPLE_STALE"), kind: "bad", one: "has a stale sample", many: "have stale samples" },
-      {
-        items: having("TRIMMED"),
-        kind: "bad",
-        one: "lost messages to trimming",
-        many: "lost messages to trimming",
-      },
-      {
-        items: having("FAILING").filter((group) => !isDegraded(group)),
-        kind: "busy",
-        one: "has failing keys",
-        many: "have failing keys",
-      },
-      {
-        items: groups.filter(({ problems = [] }) => problems.some(isOtherWarning)),
-        kind: "busy",
-        one: "needs attention",
-        many: "need attention",
-      },
-      { items: having("BEHIND"), kind: "busy", one: "is behind", many: "are behind" },
-      {
-        items: having("DEAD_LETTERS"),
-        kind: "busy",
-        one: "has dead letters",
-        many: "have dead letters",
-      },
+      { items: having("WARNING"), kind: "busy", one: "needs attention", many: "need attention" },
       {
         items: groups.filter(isUnsampled),
         kind: null,
@@ -370,11 +337,6 @@ export class OverviewPage {
   tick() {
     tick(this.element);
   }
-}
-
-/** Returns whether a problem is a warning that the verdict has no words of its own for. */
-function isOtherWarning({ kind, severity }) {
-  return severity === "WARNING" && !["FAILING", "BEHIND", "DEAD_LETTERS", "REDIS_MEMORY"].includes(kind);
 }
 
 /** Renders the sums over all sampled groups, with the age of the oldest sample. */

@@ -18,8 +18,5 @@ export default async function ({ page, url, ask, until }) {
   await until("its page has the details", async () => /1 unprocessed message.*Start a consumer, because the resize waits/s.test(await page.locator(".problems").innerText()));
   await page.goto(`${url}/console#/group/orders/billing/coordination`);
   await new Member(url, "n", { group: "forgotten" }).beat();
-  await until("the problem clears", async () => /forgotten: undelivered/.test(await migration()) && !/No consumer/.test(await migration()));
-  // Deleting the group leaves its Redis consumer group, which still blocks the migration.
-  await call(url, "DELETE", "streams/orders/groups/forgotten", { requestedBy: "test", reason: "test", force: true });
-  await until("the blocker is still shown", async () => /forgotten \(unmanaged\).*Remove from Redis/s.test(await migration()));
+  await until("the problem clears", async () => /with a backlog: billing, forgotten/.test(await migration()) && !/No consumer/.test(await migration()));
 }

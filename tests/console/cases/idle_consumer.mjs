@@ -39,7 +39,6 @@ export default async function ({ page, url, ask, until }) {
   await until("the keys have the focus", () => page.evaluate(() => /^Blocked and busy keys/i.test(document.activeElement.innerText)));
   await page.locator('[data-problem="RESIZING"]').getByRole("link", { name: "Show the resize" }).click();
   await page.locator(".migration.active").waitFor();
-  assert.match((await page.locator(".migration.active tbody tr").allInnerTexts()).join(" | ").replace(/\s+/g, " "), /^2, 3 [^|]*2 undelivered, 0 pending[^|]*$/);
   await page.goto(`${url}/console#/`);
   await until("the overview shows the stall", async () => /The resize is blocked/.test(await page.locator("main").innerText()));
   await heartbeats.stop();

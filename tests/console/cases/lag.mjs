@@ -50,5 +50,6 @@ export default async function ({ page, url, ask, until }) {
 
   await ask("ACL SETUSER default -xinfo");
   await page.goto(`${url}/console#/`);
-  await says(/^2 groups have stale samples/);
+  await says(/^2 groups are degraded/);
+  assert.match(await first.innerText(), /The sample is stale/);
 }

@@ -17,10 +17,8 @@ export default async function ({ page, url, ask, until }) {
   await until("shard 2 is drained", async () => (await running()).retiredShards.some((item) => item.shardIndex === 2));
   const heartbeats = startHeartbeats([slow, next]);
 
-  await page.goto(`${url}/console#/group/orders/billing/coordination`);
-  const row = async (shard) => (await page.locator(".migrations tbody tr").filter({ has: page.locator("td:first-child", { hasText: shard }) }).innerText()).replace(/\s+/g, " ");
-  await until("both owners of shard 3 are shown", async () => new RegExp(`${SLOW} has not released it next: \\S+ ${NEXT}`).test(await row("3")));
-  await until("the owner of the drained shard is shown", async () => new RegExp(`${SLOW} has not released it .*empty`).test(await row("2")));
+  await page.goto(`${url}/console#/group/orders/billing`);
+  await until("the owner is named", async () => (await page.locator(".problems").innerText()).includes(`"${SLOW}" has not released`));
 
   await openTab(page, "Shards");
   const evict = page.getByRole("button", { name: `Evict ${SLOW}` });

@@ -87,7 +87,7 @@ export default async function ({ page, url, ask, browser, until }) {
   await shot("scale", dialog);
   await dialog.getByRole("button", { name: /^Change to/ }).click();
   await page.locator('.migration.active').waitFor();
-  await until("the drain status is shown", async () => (await page.locator(".migration.active tbody tr").count()) >= 1);
+  await until("the drain status is shown", async () => (await page.locator(".migration.active .message").count()) >= 1);
   // The change may have warnings that its plan did not have.
   await page.keyboard.press("Escape");
   await page.waitForTimeout(8_000);

@@ -35,7 +35,7 @@ export default async function ({ page, url, until, ask }) {
   assert.equal(await page.locator(".json").textContent(), PAYLOAD);
 
   await page.getByRole("link", { name: "Groups" }).click();
-  await shows(".verdict", /1 group has dead letters.*Dead letters\s+1/s);
+  await shows(".verdict", /groups? needs? attention.*Dead letters\s+1/s);
   await shows('.groups td[data-label="Dead letters"]', /^1/);
 
   await page.getByRole("link", { name: "Streams" }).click();
