@@ -105,7 +105,7 @@ async fn check(state: &AppState, streams: &Streams) -> (Health, InstanceState) {
     let redact = |message: String| if streams.is_limited() { REDACTED.to_owned() } else { message };
     // A full Redis does not block existing groups, so it must not hide a problem that does.
     let rejected_probe = access.take_if(|access| access.is_out_of_memory).map(|access| access.message);
-    let out_of_memory = rejected_probe.or(full_node);
+    let out_of_memory = full_node.or(rejected_probe);
 
     let write_error = coordinator.health().recent_write_error();
     let instance = InstanceState {

@@ -215,10 +215,10 @@ impl GroupActor {
                 stats.error_at = Some(Instant::now());
                 let Some(error) = cause.to_health_error(&self.group) else { return };
                 let code = error.code;
-                let previous = stats.error.replace(error);
+                let previous = stats.error.replace(error.clone());
                 drop(stats);
                 if previous.is_none_or(|previous| previous.code != code) {
-                    tracing::warn!(group = %self.group, code = code.as_str(), ?cause, "group is unhealthy");
+                    tracing::error!(group = %self.group, code = code.as_str(), %error, ?cause, "group is unavailable");
                 }
             }
         }

@@ -63,7 +63,7 @@ pub use query::search::SearchQuery;
 pub use query::streams::{MessagesQuery, StreamReader};
 pub use resize::Resizes;
 pub use resize::commands::{RollbackOutcome, ScaleOutcome};
-pub use rsc_actors::error::{CoordinatorError, InDoubt};
+pub use rsc_actors::error::{CoordinatorError, Corruption, InDoubt};
 pub use rsc_actors::runtime::Threads;
 pub use rsc_actors::runtime::backoff::quiet_delay;
 pub use rsc_actors::{ActorStatus, CoordinatorSettings, LagSettings};

@@ -138,10 +138,12 @@ async fn eviction_policy_is_reported_without_the_config_command() {
     ]);
     let daemon = Daemon::redis(&redis).long_lease().set("lag", "sample-interval", "100ms").start();
     let cli = Cli::for_daemon(&daemon);
-    daemon.wait_for_log("Redis may evict unprocessed messages").await;
+    let detail = "has maxmemory-policy allkeys-lru, so it can delete unprocessed messages when it is full.";
+    daemon.wait_for_log(detail).await;
     let created = cli.run(&["create", "orders", "g"]).await.expect_success();
-    assert!(created.stderr.contains("allkeys-lru"), "{created:?}");
-    let names_policy = async |command: &[&str]| cli.run(command).await.stdout.contains("allkeys-lru");
+    assert!(created.stderr.contains(detail), "{created:?}");
+    rsc_testkit::Tool::on(&redis).doctor().await.expect("eviction", "warning", detail);
+    let names_policy = async |command: &[&str]| cli.run(command).await.stdout.contains(detail);
     wait_until("health names the policy", async || names_policy(&["health"]).await).await;
     assert!(names_policy(&["describe", "orders", "g"]).await);
     assert_eq!(daemon.api().get(HEALTH).await.parse::<Health>().status, HealthStatus::Up);

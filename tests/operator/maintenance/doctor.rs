@@ -199,14 +199,12 @@ async fn reports_eviction_policy_and_memory_pressure() {
     set("maxmemory-policy", "allkeys-lru").await;
     default_tool(&redis).doctor().await.expect("eviction", "warning", "allkeys-lru");
     set("maxmemory", "1gb").await;
-    default_tool(&redis).doctor().await.expect("eviction", "error", "allkeys-lru");
     set("maxmemory-policy", "noeviction").await;
     let report = default_tool(&redis).doctor().await;
     assert_eq!((report.level("eviction"), report.level("memory")), (Some("ok"), None));
     set("maxmemory", "1mb").await;
     let report = default_tool(&redis).doctor().await;
-    report.expect("memory", "warning", "of 1048576 bytes");
-    report.expect("writes", "error", "is full");
+    report.expect("memory", "error", "Publishing fails: Redis is full");
     assert_eq!(report.level("acl"), Some("ok"), "{report:#?}");
 }
 

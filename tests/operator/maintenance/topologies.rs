@@ -77,7 +77,11 @@ async fn commands_cover_all_cluster_masters() {
         assert!(exists, "{group}");
     }
     let report = tool(&cluster).doctor().await;
-    assert_eq!(problems(&report), BTreeSet::from(["replicas", "shard.missing"]), "streams are not backed up");
+    assert_eq!(
+        problems(&report),
+        BTreeSet::from(["metadata.correction", "replicas", "shard.missing"]),
+        "streams are not backed up"
+    );
     assert_eq!(report.level("records"), Some("ok"));
     drop(cluster);
 }
@@ -177,7 +181,7 @@ async fn reports_problems_per_node() {
     assert_eq!(problems(&report), BTreeSet::from(["acl", "replicas"]));
 
     cluster.command::<redis::Value>(master, &["CONFIG", "SET", "maxmemory-policy", "allkeys-lru"]);
-    tool(&cluster).doctor().await.expect("eviction", "error", &port(master));
+    tool(&cluster).doctor().await.expect("eviction", "warning", &port(master));
     cluster.command::<redis::Value>(master, &["CONFIG", "SET", "maxmemory-policy", "noeviction"]);
 
     let waiting = tool(&cluster).set("redis", "wait-replicas", "2").doctor().await;
@@ -272,6 +276,6 @@ async fn commands_work_through_sentinels() {
     report.expect("index.missing", "error", &key);
     let run = tool.run(&["restore", file.to_str().unwrap()]).await.expect_success();
     assert!(run.stdout.starts_with("restored "), "{run:?}");
-    tool.doctor().await.expect("shard.missing", "error", "orders:0");
+    tool.doctor().await.expect("shard.missing", "error", "shard 0");
     drop(redis);
 }

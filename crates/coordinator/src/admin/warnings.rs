@@ -4,7 +4,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
-use std::time::Duration;
 
 use rsc_actors::error::{CoordinatorError, Result};
 use rsc_actors::storage::catalog::Catalog;
@@ -16,13 +15,9 @@ use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::{GroupKey, shell_quote};
 use rsc_store::{MessageStore, ShardSample};
 
-use crate::health::eviction::describe_eviction;
 use crate::stream::groups::load_stream_groups;
 use crate::stream::samples::{backlog, sample_now};
 use crate::stream::{history, managed_keys};
-
-/// A master that does not reply must not delay a creation on the others.
-const EVICTION_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
 type Samples = BTreeMap<u32, ShardSample>;
 
@@ -73,19 +68,17 @@ pub(crate) async fn of_removal(
     }))
 }
 
-/// Warns about the messages that new `groups`, which share a stream, will not get or may lose.
+/// Warns about the messages that new `groups`, which share a stream, will not get.
 pub(crate) async fn of_creation(
     storage: &Storage,
     groups: &[Group],
     start_position: Option<Position>,
 ) -> Vec<String> {
-    let (mut warnings, missing_history, eviction) = tokio::join!(
+    let (mut warnings, missing_history) = tokio::join!(
         Box::pin(of_further_shards(storage, groups)),
-        Box::pin(of_missing_history(storage, groups, start_position)),
-        Box::pin(of_eviction(storage))
+        Box::pin(of_missing_history(storage, groups, start_position))
     );
     warnings.extend(missing_history);
-    warnings.extend(eviction);
     warnings
 }
 
@@ -105,14 +98,6 @@ async fn of_further_shards(storage: &Storage, groups: &[Group]) -> Vec<String> {
         };
         names.iter().filter_map(warn).collect()
     }))
-}
-
-/// Warns if a Redis master may evict a new group's messages or metadata. Best effort.
-async fn of_eviction(storage: &Storage) -> Option<String> {
-    let messages = storage.store.message_store()?;
-    let nodes = tokio::time::timeout(EVICTION_CHECK_TIMEOUT, messages.memory_by_node()).await.ok()?.ok()?;
-    let risk = nodes.iter().find_map(|(node, memory)| describe_eviction(node, memory))?;
-    Some(format!("{risk}; set it to noeviction"))
 }
 
 /// Warns if new `groups`, which share a stream, ask for messages that have been removed.

@@ -2,7 +2,6 @@
 
 pub(crate) mod access;
 pub(crate) mod blocked;
-pub(crate) mod eviction;
 mod replicas;
 
 use std::collections::BTreeSet;

@@ -3,12 +3,12 @@
 //! Each reading has two uses. [`Pressure`] trims a node that is short of memory at once. A separate
 //! job reports what fills a node, because its many reads must not delay trimming.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use rsc_actors::runtime::Job;
 use rsc_actors::runtime::backoff::quiet_delay;
+use rsc_actors::storage::Storage;
 use rsc_store::{MemoryUsage, NodeMemory};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -16,6 +16,7 @@ use tokio::time::Instant;
 use crate::data::DataOperations;
 use crate::data::retention::pressure::{Pressure, TrimOutcome, is_short};
 use crate::monitoring::lag::filling::MemoryReading;
+use crate::monitoring::problems::memory::eviction_problem;
 
 /// At 1% of `maxmemory` a second, a node is full 20 s after default retention starts to shrink.
 const MIN_DELAY: Duration = Duration::from_secs(1);
@@ -27,6 +28,8 @@ const MAX_IDLE_DELAY: Duration = Duration::from_secs(10);
 const MAX_QUIET_DELAY: Duration = Duration::from_secs(5);
 /// Even then, a burst that would fill an empty node in this time is noticed before the node is full.
 const BURST_FILL_TIME: Duration = Duration::from_secs(10);
+/// A master that does not reply must not delay a creation on the others.
+const EVICTION_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Costs one `INFO` per node, and further reads only while a node is short of memory.
 pub(crate) struct MemoryCheck {
@@ -34,8 +37,6 @@ pub(crate) struct MemoryCheck {
     reading: watch::Sender<MemoryReading>,
     pressure: Pressure,
     last_trim: TrimOutcome,
-    /// The nodes whose eviction policy has been logged.
-    evicting_nodes: BTreeSet<String>,
     /// The reading with which later ones are compared, so that slow growth adds up to a change.
     baseline: MemoryReading,
     /// When a reading last differed from the baseline, and replaced it.
@@ -50,7 +51,6 @@ impl MemoryCheck {
             reading,
             pressure: Pressure::default(),
             last_trim: TrimOutcome::NothingToTrim,
-            evicting_nodes: BTreeSet::new(),
             baseline: MemoryReading::new(),
             changed_at: Instant::now(),
         }
@@ -59,20 +59,6 @@ impl MemoryCheck {
     /// Returns a receiver of the latest reading.
     pub(crate) fn subscribe(&self) -> watch::Receiver<MemoryReading> {
         self.reading.subscribe()
-    }
-
-    /// Logs each node that may evict messages once, at startup or when its policy changes.
-    fn warn_of_eviction(&mut self, nodes: &MemoryReading) {
-        for (node, memory) in nodes {
-            let Some(policy) = &memory.evicting_policy else {
-                self.evicting_nodes.remove(node);
-                continue;
-            };
-            if self.evicting_nodes.insert(node.clone()) {
-                let hint = "set maxmemory-policy to noeviction, and use another Redis for caches";
-                tracing::warn!(node, policy, hint, "Redis may evict unprocessed messages");
-            }
-        }
     }
 }
 
@@ -88,7 +74,6 @@ impl Job for MemoryCheck {
             .inspect_err(|error| tracing::debug!(%error, "failed to check the memory of Redis"))
             .unwrap_or_default();
         self.data.headroom.forget_nodes_with_room(&nodes);
-        self.warn_of_eviction(&nodes);
         self.reading.send_replace(nodes.clone());
         self.last_trim = self.pressure.trim(&self.data, &nodes).await;
         if !is_about_equal(&self.baseline, &nodes) {
@@ -107,6 +92,14 @@ impl Job for MemoryCheck {
         let while_unchanged = quiet_delay(self.changed_at.elapsed(), MIN_DELAY, longest);
         tokio::time::sleep(delay.max(while_unchanged)).await;
     }
+}
+
+/// Returns the problem of a Redis master that may evict messages, as the warning of a creation. Best effort.
+pub(crate) async fn eviction_warning(storage: &Storage) -> Option<String> {
+    let messages = storage.store.message_store()?;
+    let nodes = tokio::time::timeout(EVICTION_CHECK_TIMEOUT, messages.memory_by_node()).await.ok()?.ok()?;
+    let problem = nodes.iter().find_map(|(node, memory)| eviction_problem(node, memory))?;
+    Some(format!("{}. {} {}.", problem.title, problem.detail, problem.next_step?.text))
 }
 
 /// Returns how long a node whose memory use does not change may go without a check.

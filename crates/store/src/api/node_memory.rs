@@ -46,8 +46,7 @@ pub struct NodeMemory {
 /// Returns whether a `maxmemory-policy` can evict shards and group metadata.
 ///
 /// The `volatile-*` policies evict only keys with a TTL, which neither of them has.
-#[must_use]
-pub fn evicts_any_key(policy: &str) -> bool {
+pub(crate) fn evicts_any_key(policy: &str) -> bool {
     policy != "noeviction" && !policy.starts_with("volatile-")
 }
 

@@ -52,8 +52,8 @@ impl RedisStore {
             Err(error) if error.is_command_unavailable() => String::new(),
             Err(error) => return Err(error),
         };
-        let usage = parse_usage(&info).unwrap_or(MemoryUsage::Hidden);
-        let is_full = match usage {
+        let memory = NodeMemory::from_info(&info);
+        let is_full = match memory.usage {
             // A node that evicts other keys stays at its limit, and still accepts messages.
             MemoryUsage::Limited { used_bytes, max_bytes } if used_bytes >= max_bytes => {
                 self.rejects_writes(key).await.unwrap_or(true)
@@ -61,13 +61,7 @@ impl RedisStore {
             MemoryUsage::Limited { .. } | MemoryUsage::Unlimited { .. } => false,
             MemoryUsage::Hidden => self.rejects_writes(key).await?,
         };
-        let policy = field(&info, "maxmemory_policy");
-        Ok(NodeMemory {
-            usage,
-            is_full,
-            rejected_commands: parse_rejected_commands(&info).unwrap_or(0),
-            evicting_policy: policy.filter(|policy| evicts_any_key(policy)).map(str::to_owned),
-        })
+        Ok(NodeMemory { is_full, ..memory })
     }
 
     /// Returns whether the master that owns the scratch key `key` rejects writes for lack of memory.
@@ -78,6 +72,20 @@ impl RedisStore {
             Ok(_) => Ok(false),
             Err(StoreError::Rejected(error)) if error.is_out_of_memory() => Ok(true),
             Err(error) => Err(error),
+        }
+    }
+}
+
+impl NodeMemory {
+    /// Parses an `INFO` reply. `is_full` is false, because only a rejected write shows that.
+    #[must_use]
+    pub fn from_info(info: &str) -> Self {
+        let policy = field(info, "maxmemory_policy");
+        NodeMemory {
+            usage: parse_usage(info).unwrap_or(MemoryUsage::Hidden),
+            is_full: false,
+            rejected_commands: parse_rejected_commands(info).unwrap_or(0),
+            evicting_policy: policy.filter(|policy| evicts_any_key(policy)).map(str::to_owned),
         }
     }
 }

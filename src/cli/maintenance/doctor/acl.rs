@@ -17,16 +17,18 @@ const MAX_PROBE_KEYS: u32 = 1_000;
 const MAX_GROUPS: usize = 1_000;
 
 /// Probes every master with a scratch key, then checks the keys that are in use.
-pub(super) async fn check(
+///
+/// Adds the masters that reject the probe for lack of memory to `full_servers`.
+pub(super) async fn check<'s>(
     redis: &RedisContext,
-    servers: &[ServerInfo],
+    servers: &'s [ServerInfo],
+    full_servers: &mut Vec<&'s str>,
     report: &mut Report,
 ) -> Result<(), StoreError> {
     let user = redis.config.redis.user().unwrap_or("default");
     let has_master = servers.iter().any(|server| server.node.role == NodeRole::Master);
     let mark = report.mark();
     let mut optional = BTreeSet::new();
-    let mut full_servers = Vec::new();
     for server in servers.iter().filter(|server| server.node.role == NodeRole::Master || !has_master) {
         let Some(key) = find_probe_key(redis, &server.node).await? else {
             report.unknown("acl", server.address(), "no probe key maps to this master");
@@ -36,8 +38,8 @@ pub(super) async fn check(
             .await?
             .into_iter()
             .partition(|(_, error)| error.is_out_of_memory());
-        if let Some((_, error)) = full.into_iter().next() {
-            full_servers.push((server.address(), error));
+        if !full.is_empty() {
+            full_servers.push(server.address());
         }
         report_failures(redis, server.address(), &key, user, &failures, report);
         for (name, argument) in [("CLIENT|SETNAME", "rsc:doctor"), ("SCRIPT|LOAD", "return 0")] {
@@ -63,15 +65,6 @@ pub(super) async fn check(
             "acl",
             format!("user {user}"),
             format!("has all required permissions on {}", redis.key_pattern()),
-        );
-    }
-    // Reported last, because a full server does not prevent the checks above.
-    for (address, error) in full_servers {
-        report.error(
-            "writes",
-            address,
-            format!("the server is full and rejects new messages, groups and shards: {}", error.message),
-            "let consumers catch up and trim the streams, or raise maxmemory",
         );
     }
     if !optional.is_empty() {

@@ -1,25 +1,26 @@
-//! Checks eviction and persistence.
+//! Checks memory and persistence.
 
 use redis::Value;
-use rsc_store::{RedisNode, StoreError, evicts_any_key};
+use rsc_coordinator::diagnostics::offline::{eviction_problem, memory_problem};
+use rsc_store::{MemoryUsage, NodeMemory, RedisNode, StoreError};
 
 use super::format::addresses;
 use super::query::{Info, Queried, ServerInfo, rejection_reason};
 use super::report::Report;
 use crate::cli::maintenance::RedisContext;
 
-/// Checks `maxmemory` and its eviction policy.
+/// Checks the eviction policy.
 pub(super) fn eviction(servers: &[ServerInfo], report: &mut Report) {
     let mark = report.mark();
     for server in servers {
         let address = server.address();
-        let result = server.info.as_ref().map_err(|reason| format!("INFO: {reason}")).and_then(|info| {
-            let policy = info.get("maxmemory_policy").ok_or("INFO has no maxmemory_policy")?;
-            Ok((info, policy.to_owned()))
-        });
-        match result {
-            Err(reason) => report.unknown("eviction", address, reason),
-            Ok((info, policy)) => check_memory(address, info, &policy, report),
+        match server.info.as_ref().map(|info| info.get("maxmemory_policy")) {
+            Err(reason) => report.unknown("eviction", address, format!("INFO: {reason}")),
+            Ok(None) => report.unknown("eviction", address, "INFO has no maxmemory_policy"),
+            Ok(Some(_)) => {}
+        }
+        if let Some(problem) = eviction_problem(address, &server.memory) {
+            report.problem("eviction", address, &problem);
         }
     }
     if report.is_clean_since(mark) {
@@ -27,32 +28,20 @@ pub(super) fn eviction(servers: &[ServerInfo], report: &mut Report) {
     }
 }
 
-fn check_memory(address: &str, info: &Info, policy: &str, report: &mut Report) {
-    let limit = info.number("maxmemory").unwrap_or(0);
-    let used = info.number("used_memory").unwrap_or(0);
-    let hint = "CONFIG SET maxmemory-policy noeviction, and update redis.conf; use another server for caches";
-    if evicts_any_key(policy) {
-        let problem = format!("maxmemory-policy is {policy}");
-        if limit > 0 {
-            let message =
-                format!("{problem} and maxmemory is set: group metadata and messages may be evicted");
-            report.error("eviction", address, message, hint);
-        } else {
-            let message = format!("{problem}: data may be evicted once maxmemory is set");
-            report.warning("eviction", address, message, hint);
+/// Checks `maxmemory`. `full_servers` are the addresses that have rejected a write for lack of memory.
+pub(super) fn memory(servers: &[ServerInfo], full_servers: &[&str], report: &mut Report) {
+    for server in servers {
+        let address = server.address();
+        let memory = NodeMemory { is_full: full_servers.contains(&address), ..server.memory.clone() };
+        if let Some(problem) = memory_problem(address, &memory) {
+            report.problem("memory", address, &problem);
         }
-    }
-    if info.number("maxmemory") == Some(0) {
-        let message = "maxmemory is not set: streams keep a day of acknowledged messages by default, \
-                       which can exhaust the machine's memory";
-        let hint = "set maxmemory to about half of the machine's memory, also in redis.conf";
-        report.warning("memory", address, message, hint);
-    }
-    if limit > 0 && used >= limit / 10 * 9 {
-        let message = format!(
-            "{used} of {limit} bytes of maxmemory are used: publishing fails when the limit is reached"
-        );
-        report.warning("memory", address, message, "raise maxmemory, or trim streams");
+        if matches!(memory.usage, MemoryUsage::Unlimited { .. }) {
+            let message = "maxmemory is not set: streams keep a day of acknowledged messages by default, \
+                           which can exhaust the machine's memory";
+            let hint = "set maxmemory to about half of the machine's memory, also in redis.conf";
+            report.warning("memory", address, message, hint);
+        }
     }
 }
 
@@ -217,20 +206,5 @@ mod tests {
         assert_eq!(check("aof_enabled:1\naof_last_write_status:err\n", Ok(None)), [Level::Error]);
         assert_eq!(check("aof_enabled:0\nrdb_last_bgsave_status:err\n", Ok(Some("60 1"))), [Level::Error]);
         assert_eq!(check("", Ok(None)), [Level::Unknown]);
-    }
-
-    #[test]
-    fn warns_at_90_percent_of_maxmemory_and_without_it() {
-        let check = |info: &str, policy: &str| {
-            let mut report = Report::default();
-            check_memory("a:1", &Info::parse(info), policy, &mut report);
-            levels(&report).into_iter().map(|(id, level)| (id.to_owned(), level)).collect::<Vec<_>>()
-        };
-        assert_eq!(check("maxmemory:1000\nused_memory:899\n", "noeviction"), []);
-        assert_eq!(check("maxmemory:1000\nused_memory:899\n", "volatile-lru"), []);
-        let full = check("maxmemory:1000\nused_memory:900\n", "noeviction");
-        assert_eq!(full, [("memory".to_owned(), Level::Warning)]);
-        assert_eq!(check("maxmemory:0\nused_memory:900\n", "noeviction"), full);
-        assert_eq!(check("used_memory:900\n", "noeviction"), [], "the server hides its limit");
     }
 }

@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use rsc_coordinator::diagnostics::offline::{correction, unavailable};
+use rsc_coordinator::{CoordinatorError, Corruption};
 use rsc_group_core::{Group, LoadError};
 use rsc_protocol::{GroupKey, SNAPSHOT_STORAGE_FORMAT, shell_quote};
 use rsc_store::{GroupIndex, StoreError};
@@ -100,13 +102,8 @@ pub(super) async fn check(
                 check_metadata(redis, key, &stored, keys.as_ref(), report).await;
                 groups.push(stored.loaded.group);
             }
-            KeyState::Unreadable { error, .. } => report_unreadable(key, &error, report),
-            KeyState::WrongType { found } => report.error(
-                "metadata.type",
-                key,
-                format!("holds a {found}, not group metadata"),
-                "rename the key, then rsc restore a backup of the group or force its deletion",
-            ),
+            KeyState::Unreadable { error, .. } => report_corrupt(redis, key, error.into(), report),
+            KeyState::WrongType { found } => report_corrupt(redis, key, Corruption::WrongType(found), report),
             // Reported by `compare_index`.
             KeyState::Missing { .. } | KeyState::InvalidKey => {}
         }
@@ -232,12 +229,12 @@ async fn compare_index(
     }
     for key in suspect.into_iter().filter(|key| now_indexed.contains(*key)) {
         if let Some(state) = reader.read(key).await {
-            report_stale_entry(key, state, report);
+            report_stale_entry(reader.redis, key, state, report);
         }
     }
 }
 
-fn report_stale_entry(key: &str, state: KeyState, report: &mut Report) {
+fn report_stale_entry(redis: &RedisContext, key: &str, state: KeyState, report: &mut Report) {
     match state {
         KeyState::Missing { deleted: Some((group, tombstone)) } => {
             let at = tombstone.deleted_at;
@@ -246,12 +243,12 @@ fn report_stale_entry(key: &str, state: KeyState, report: &mut Report) {
             );
             report.info("index.deleted", key, message);
         }
-        KeyState::Missing { deleted: None } => report.error(
-            "index.missing",
-            key,
-            "is indexed but missing, and the group was not deleted: GROUP_METADATA_MISSING",
-            "rsc restore a backup, or delete and recreate the group",
-        ),
+        KeyState::Missing { deleted: None } => {
+            let Some(group) = redis.keys.candidate_groups(key).pop() else { return };
+            let problem = unavailable(&CoordinatorError::missing(&group));
+            let hint = "rsc restore a backup, or delete and recreate the group";
+            report.problem_with_hint("index.missing", key, &problem, Some(hint.to_owned()));
+        }
         KeyState::InvalidKey => report.warning(
             "index.foreign",
             key,
@@ -263,8 +260,21 @@ fn report_stale_entry(key: &str, state: KeyState, report: &mut Report) {
 }
 
 /// Reports metadata that fails to load. The coordinator neither serves nor overwrites it.
-fn report_unreadable(key: &str, error: &LoadError, report: &mut Report) {
-    let (id, hint) = match error {
+fn report_corrupt(redis: &RedisContext, key: &str, cause: Corruption, report: &mut Report) {
+    // All groups that can have this key are displayed alike.
+    let Some(group) = redis.keys.candidate_groups(key).pop() else { return };
+    let (id, hint) = match &cause {
+        Corruption::WrongType(_) => {
+            ("metadata.type", "rename the key, then rsc restore a backup of the group or force its deletion")
+        }
+        Corruption::Decode(error) => id_and_hint(error),
+    };
+    let problem = unavailable(&CoordinatorError::corrupt(&group, cause));
+    report.problem_with_hint(id, key, &problem, Some(hint.to_owned()));
+}
+
+fn id_and_hint(error: &LoadError) -> (&'static str, &'static str) {
+    match error {
         LoadError::Schema { .. } => ("metadata.schema", "run the newer version of rsc that wrote it"),
         LoadError::StorageFormat { .. } => ("metadata.format", "run the newer version of rsc that wrote it"),
         LoadError::RevisionMismatch { .. } => ("metadata.revision", "rsc restore --force a backup of it"),
@@ -278,8 +288,7 @@ fn report_unreadable(key: &str, error: &LoadError, report: &mut Report) {
             ("metadata.unreadable", "force the group's deletion, and create it again")
         }
         _ => ("metadata.unreadable", "rsc restore --force a backup, or force the group's deletion"),
-    };
-    report.error(id, key, format!("{error}: the group is GROUP_METADATA_CORRUPT"), hint);
+    }
 }
 
 async fn check_metadata(
@@ -334,12 +343,9 @@ async fn check_metadata(
             "compare the clocks of the Redis servers; see the `clock` check",
         );
     }
-    if let Some(correction) = &group.metadata_correction {
-        let message = format!(
-            "group {}: metadata correction in progress since {}, after lost writes or a restore",
-            group.key, correction.requested_at
-        );
-        report.info("metadata.correction", key, message);
+    if let Some(problem) = correction(group) {
+        let hint = "wait for a running coordinator to finish the correction";
+        report.problem_with_hint("metadata.correction", key, &problem, Some(hint.to_owned()));
     }
     if has_tombstone(redis, &group.key, keys).await {
         report.warning(

@@ -125,8 +125,10 @@ async fn check_servers(redis: &RedisContext, nodes: &[RedisNode], report: &mut R
         return;
     }
     deployment::check(redis, &servers, report).await;
-    let acl = acl::check(redis, &servers, report).await;
+    let mut full_servers = Vec::new();
+    let acl = acl::check(redis, &servers, &mut full_servers, report).await;
     report_if_aborted("acl", acl, redis, report);
+    durability::memory(&servers, &full_servers, report);
     let consumers = consumers::check(redis, &servers, report).await;
     report_if_aborted("commands.consumers", consumers, redis, report);
     let mut budget = FailureBudget::new();

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use redis::Value;
-use rsc_store::{ErrorDetail, RedisNode, StoreError};
+use rsc_store::{ErrorDetail, NodeMemory, RedisNode, StoreError};
 
 use crate::cli::maintenance::RedisContext;
 
@@ -16,6 +16,7 @@ pub(super) type Queried<T> = Result<T, String>;
 pub(super) struct ServerInfo {
     pub(super) node: RedisNode,
     pub(super) info: Queried<Info>,
+    pub(super) memory: NodeMemory,
     settings: BTreeMap<&'static str, Queried<Option<String>>>,
 }
 
@@ -42,9 +43,11 @@ impl ServerInfo {
     /// Fails if the server is unavailable.
     pub(super) async fn fetch(redis: &RedisContext, node: &RedisNode) -> Result<Self, StoreError> {
         let info = match redis.admin.send_to_node(node, &redis::cmd("INFO")).await {
-            Ok(reply) => text(&reply).map(|text| Info::parse(&text)).ok_or("invalid reply".to_owned()),
+            Ok(reply) => text(&reply).ok_or("invalid reply".to_owned()),
             Err(error) => Err(rejection_reason(error)?),
         };
+        let memory = NodeMemory::from_info(info.as_deref().unwrap_or_default());
+        let info = info.map(|text| Info::parse(&text));
         let mut settings = BTreeMap::new();
         for name in SETTINGS {
             let reply = match redis.admin.send_to_node(node, redis::cmd("CONFIG").arg("GET").arg(name)).await
@@ -55,7 +58,7 @@ impl ServerInfo {
             };
             settings.insert(name, reply);
         }
-        Ok(ServerInfo { node: node.clone(), info, settings })
+        Ok(ServerInfo { node: node.clone(), info, memory, settings })
     }
 
     /// Returns a setting, or `None` if the server does not have it.

@@ -3,13 +3,14 @@
 use std::borrow::Cow;
 
 use rsc_protocol::Timestamp;
+use rsc_protocol::problems::{Problem, Severity};
 use serde::Serialize;
 use serde_json::{Value, json};
 
 use crate::config::one_line;
 
 /// The stable finding IDs in check order, excluding `invariant.*`. Documented in docs/reference/doctor.md.
-const IDS: [&str; 54] = [
+const IDS: [&str; 52] = [
     "connection",
     "nodes",
     "sentinels",
@@ -21,7 +22,6 @@ const IDS: [&str; 54] = [
     "commands.consumers",
     "commands.ack",
     "eviction",
-    "memory",
     "persistence",
     "persistence.acl",
     "replicas",
@@ -33,6 +33,7 @@ const IDS: [&str; 54] = [
     "writes",
     "acl",
     "acl.optional",
+    "memory",
     "index",
     "index.type",
     "index.ttl",
@@ -59,9 +60,7 @@ const IDS: [&str; 54] = [
     "stream.count",
     "shards",
     "shard.rights",
-    "shard.type",
     "shard.missing",
-    "shard.group",
     "shard.unread",
     "retention",
 ];
@@ -166,6 +165,28 @@ impl Report {
         self.push(Level::Error, id, subject, message, Some(hint.into()));
     }
 
+    /// Records a problem with its own text, severity and next step.
+    pub(super) fn problem(&mut self, id: &'static str, subject: impl Into<String>, problem: &Problem) {
+        let hint = problem.next_step.as_ref().map(|step| step.text.clone());
+        self.problem_with_hint(id, subject, problem, hint);
+    }
+
+    /// Like [`Report::problem`], with a more specific hint, such as the command to run.
+    pub(super) fn problem_with_hint(
+        &mut self,
+        id: &'static str,
+        subject: impl Into<String>,
+        problem: &Problem,
+        hint: Option<String>,
+    ) {
+        let level = match problem.severity {
+            Severity::Error => Level::Error,
+            Severity::Warning => Level::Warning,
+            Severity::Info => Level::Info,
+        };
+        self.push(level, id, subject, format!("{}. {}", problem.title, problem.detail), hint);
+    }
+
     /// Returns a position for [`Report::is_clean_since`].
     pub(super) fn mark(&self) -> usize {
         self.findings.len()
@@ -195,7 +216,7 @@ impl Report {
             let level = finding.level.label();
             let mut line = format!("{level:<8} {:<20} {}: {}", finding.id, finding.subject, finding.message);
             if let Some(hint) = &finding.hint {
-                line.push_str("; hint: ");
+                line.push_str(if line.ends_with('.') { " hint: " } else { "; hint: " });
                 line.push_str(hint);
             }
             text.push_str(&one_line(&line));

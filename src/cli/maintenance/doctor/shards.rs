@@ -1,11 +1,14 @@
-//! Checks shard streams, their consumer groups, and messages stranded in removed shards.
+//! Checks the permissions on shards, and reports missing shards and messages that nobody will read.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use rsc_cli::admin::step_with_command;
+use rsc_coordinator::diagnostics::offline::shard_problems;
 use rsc_group_core::{Group, ShardSet};
 use rsc_protocol::keys::shard_key;
+use rsc_protocol::problems::ProblemKind;
 use rsc_protocol::shell_quote;
-use rsc_store::{DrainBlocker, ShardView, StoreError, StreamReads};
+use rsc_store::{ShardView, StoreError, StreamReads};
 
 use super::format::count;
 use super::groups::Inventory;
@@ -35,11 +38,8 @@ pub(super) async fn check(
             ShardSet::new()
         });
         if !errors.iter().any(StoreError::is_permission_denied) {
-            match budget.run(inspect_stream(redis, prefix, groups, &extra)).await {
-                Ok(stream) => {
-                    shards += stream.shards.len();
-                    stream.report_to(report);
-                }
+            match budget.run(inspect_stream(redis, prefix, groups, &extra, report)).await {
+                Ok(inspected) => shards += inspected,
                 Err(error) => errors.push(error),
             }
         }
@@ -167,54 +167,55 @@ async fn probe_write(
     let mut call = redis::cmd("XACK");
     call.arg(&key).arg("").arg("0-0");
     let error = budget.run(redis.admin.send_by_key(&key, &call)).await.err();
-    // Reported as `shard.type`.
+    // Reported as `shard.missing`.
     error.filter(|error| error.server_error().is_none_or(|error| error.code != "WRONGTYPE"))
 }
 
-#[derive(Default)]
-struct StreamFindings {
-    prefix: String,
-    shards: BTreeSet<u32>,
-    other_type: BTreeMap<u32, String>,
-    missing: BTreeSet<u32>,
-    /// The shards that each consumer group is missing from.
-    without_group: BTreeMap<String, BTreeSet<u32>>,
-    /// Descriptions of the unconsumed messages in each removed shard.
-    backlog: BTreeMap<u32, BTreeSet<String>>,
-}
-
+/// Reports the problems of a stream's shards, and returns the number of shards that its groups list.
 async fn inspect_stream(
     redis: &RedisContext,
     prefix: &str,
     groups: &[&Group],
     extra: &ShardSet,
-) -> Result<StreamFindings, StoreError> {
-    let mut findings = StreamFindings { prefix: prefix.to_owned(), ..StreamFindings::default() };
+    report: &mut Report,
+) -> Result<usize, StoreError> {
+    let mut known = ShardSet::new();
+    let mut read_or_reported = ShardSet::new();
     for group in groups {
-        let known = group.known_shards();
-        let mut shards = known.clone();
-        shards.extend(extra.iter());
-        let read = group.read_set().to_set();
-        let retired: ShardSet = shards.iter().filter(|shard| !read.contains(*shard)).collect();
-        let name = group.key.consumer_group();
-        for (shard, mut view) in redis.store.shard_views(prefix, name, &shards, &retired).await? {
-            if let ShardView::Stream(view) = &mut view {
-                // An unlisted stream without any of the groups belongs to another application.
-                let is_managed = |name: &str| groups.iter().any(|group| group.key.consumer_group() == name);
-                if !known.contains(shard)
-                    && !view.groups.iter().any(|found| is_managed(&found.consumer_group))
-                {
-                    continue;
-                }
-                for replaying in groups.iter().filter(|group| group.is_replaying(shard)) {
-                    view.backlog.retain(|blocker| blocker.consumer_group != replaying.key.consumer_group());
-                }
-            }
-            findings.shards.insert(shard);
-            findings.add_shard(group, shard, read.contains(shard), view);
+        known.extend(group.known_shards().iter());
+        read_or_reported.extend(group.read_set().iter());
+        for problem in shard_problems(&redis.store, group, &redis.timing).await? {
+            let id = if problem.kind == ProblemKind::Stranded { "shard.unread" } else { "shard.missing" };
+            let name = group.key.consumer_group();
+            let hint = problem.next_step.as_ref().map(|step| step_with_command(step, prefix, name));
+            report.problem_with_hint(id, format!("{prefix}/{name}"), &problem, hint);
+            read_or_reported.extend(problem.shards.iter());
         }
     }
-    Ok(findings)
+
+    // No problem covers a shard that the metadata does not list, or the backlog of an unmanaged group.
+    let others = extra.minus(&read_or_reported);
+    let names: Vec<&str> = groups.iter().map(|group| group.key.consumer_group()).collect();
+    let any_name = names.first().copied().unwrap_or_default();
+    for (shard, view) in redis.store.shard_views(prefix, any_name, &others, &others).await? {
+        let ShardView::Stream(view) = view else { continue };
+        // An unlisted stream without any of the groups belongs to another application.
+        let has_own_group = view.groups.iter().any(|found| names.contains(&found.consumer_group.as_str()));
+        let unread = view.backlog.iter().filter(|blocker| blocker.has_backlog());
+        let readers: Vec<String> = unread.map(|blocker| blocker.consumer_group.clone()).collect();
+        if (known.contains(shard) || has_own_group) && !readers.is_empty() {
+            report.warning(
+                "shard.unread",
+                shard_key(prefix, shard),
+                format!(
+                    "is beyond the shard count, but has unprocessed messages for: {}",
+                    abbreviate_list(&readers)
+                ),
+                "stop any producer that uses an old shard count, and add the shard again with rsc scale",
+            );
+        }
+    }
+    Ok(known.len())
 }
 
 /// Finds shard streams above the shard count. The metadata may not list them after lost writes, or
@@ -227,99 +228,4 @@ async fn find_extra_shards(
     let highest = groups.iter().filter_map(|group| group.known_shards().last()).max();
     let from = groups.iter().map(|group| group.shard_count).min().unwrap_or(0);
     redis.store.find_shards(prefix, from, highest, redis.config.streams.max_shard_count).await
-}
-
-impl StreamFindings {
-    fn add_shard(&mut self, group: &Group, shard: u32, is_read: bool, view: ShardView) {
-        let name = group.key.consumer_group();
-        match view {
-            ShardView::OtherType { found } if is_read => {
-                self.other_type.insert(shard, found);
-            }
-            // Streams may be missing while provisioning is pending.
-            ShardView::Absent if is_read && !group.provisioning_pending => {
-                self.missing.insert(shard);
-            }
-            ShardView::Absent | ShardView::OtherType { .. } => {}
-            ShardView::Stream(view) => {
-                let exists = view.groups.iter().any(|on_it| on_it.consumer_group == name);
-                if is_read && !exists && !group.provisioning_pending {
-                    self.without_group.entry(name.to_owned()).or_default().insert(shard);
-                }
-                let left = view
-                    .backlog
-                    .iter()
-                    .filter(|blocker| !is_read && blocker.has_backlog())
-                    .map(describe_blocker);
-                let left: Vec<String> = left.collect();
-                if !left.is_empty() {
-                    self.backlog.entry(shard).or_default().extend(left);
-                }
-            }
-        }
-    }
-
-    fn keys(&self, shards: &BTreeSet<u32>) -> Vec<String> {
-        shards.iter().map(|shard| shard_key(&self.prefix, *shard)).collect()
-    }
-
-    fn report_to(&self, report: &mut Report) {
-        let prefix = &self.prefix;
-        if !self.other_type.is_empty() {
-            let keys = self.other_type.iter();
-            let keys: Vec<String> =
-                keys.map(|(shard, found)| format!("{} (a {found})", shard_key(prefix, *shard))).collect();
-            report.error(
-                "shard.type",
-                prefix,
-                format!("shard keys are not streams: {}", abbreviate_list(&keys)),
-                "find out what wrote the keys, then rename them",
-            );
-        }
-        if !self.missing.is_empty() {
-            report.error(
-                "shard.missing",
-                prefix,
-                format!(
-                    "shard streams are missing, so producers and consumers fail: {}",
-                    abbreviate_list(&self.keys(&self.missing))
-                ),
-                format!("rsc repair shards {}", shell_quote(prefix)),
-            );
-        }
-        for (group, shards) in &self.without_group {
-            report.error(
-                "shard.group",
-                prefix,
-                format!("consumer group {group} does not exist on {}", abbreviate_list(&self.keys(shards))),
-                format!("rsc repair shards {}", shell_quote(prefix)),
-            );
-        }
-        for (shard, left) in &self.backlog {
-            let left: Vec<String> = left.iter().cloned().collect();
-            report.warning(
-                "shard.unread",
-                shard_key(prefix, *shard),
-                format!(
-                    "the shard is no longer read but has unconsumed messages: {}",
-                    abbreviate_list(&left)
-                ),
-                "if the messages are older than the scale-in, repeat the last rsc seek for all shards, which keeps key \
-                 order; otherwise stop the producer with stale routing, and add shards with rsc scale",
-            );
-        }
-    }
-}
-
-fn describe_blocker(blocker: &DrainBlocker) -> String {
-    let at_least = if blocker.undelivered_is_lower_bound { "at least " } else { "" };
-    let at_most = if blocker.pending_is_upper_bound { "at most " } else { "" };
-    let oldest = blocker.oldest_id.as_ref().map(|id| format!(", oldest {id}")).unwrap_or_default();
-    format!(
-        "{} for group {}: {at_least}{} undelivered, {at_most}{} pending{oldest}",
-        blocker.reason.as_str(),
-        blocker.consumer_group,
-        blocker.undelivered,
-        blocker.pending
-    )
 }

@@ -4,6 +4,7 @@
 
 mod assignments;
 mod members;
+pub mod offline;
 mod responses;
 #[cfg(test)]
 mod tests;

@@ -287,7 +287,7 @@ fn percent_of_limit(memory: &NodeMemory) -> Option<u128> {
 }
 
 /// Returns whether a node is full or filling up. `has_rejected` says that it has rejected a command lately.
-fn shortage(memory: &NodeMemory, has_rejected: bool) -> Option<MemoryCondition> {
+pub(crate) fn shortage(memory: &NodeMemory, has_rejected: bool) -> Option<MemoryCondition> {
     let is_filling = percent_of_limit(memory).is_some_and(|percent| percent >= FILLING_PERCENT);
     if memory.is_full || (is_filling && has_rejected) {
         Some(MemoryCondition::Full)
@@ -373,13 +373,13 @@ fn log_changes(before: &MemoryReport, now: &MemoryReport) {
         if before.findings.iter().any(is_same) {
             continue;
         }
-        let detail = problem.detail.as_str();
+        let Problem { kind, title, detail, next_step, .. } = problem;
+        let hint = next_step.as_ref().map(|step| step.text.as_str());
         let largest = largest_streams.first().map(|stream| stream.detail.as_str());
-        match condition {
-            MemoryCondition::Full => tracing::error!(node, detail, largest, "Redis is full"),
-            MemoryCondition::Filling => tracing::warn!(node, detail, largest, "Redis is close to maxmemory"),
-            // The memory check logs it, without waiting for a round of samples.
-            MemoryCondition::MayEvict => {}
+        if problem.is_error() {
+            tracing::error!(node, ?kind, problem = title, detail, hint, largest, "Redis node has a problem");
+        } else {
+            tracing::warn!(node, ?kind, problem = title, detail, hint, largest, "Redis node has a problem");
         }
     }
 }

@@ -289,12 +289,13 @@ impl Sampler {
     }
 }
 
-/// Logs the first problem of each new kind, and the recovery.
+/// Logs the first error of each new kind, and the recovery.
 fn log_changes(group: &GroupKey, before: &[Problem], now: &[Problem]) {
     let first_of_each_kind = now.chunk_by(|one, other| one.kind == other.kind).filter_map(<[_]>::first);
-    for Problem { kind, title, detail, .. } in first_of_each_kind {
+    for Problem { kind, title, detail, next_step, .. } in first_of_each_kind {
         if before.iter().all(|problem| problem.kind != *kind) {
-            tracing::warn!(%group, ?kind, problem = title, detail, "group is degraded");
+            let hint = next_step.as_ref().map(|step| step.text.as_str());
+            tracing::error!(%group, ?kind, problem = title, detail, hint, "group is degraded");
         }
     }
     if now.is_empty() && !before.is_empty() {

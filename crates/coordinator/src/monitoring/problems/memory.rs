@@ -5,8 +5,6 @@ use rsc_protocol::problems::{Action, Problem, ProblemKind, Severity};
 use rsc_protocol::{GroupKey, ShardSet, format_bytes};
 use rsc_store::{MemoryUsage, NodeMemory};
 
-use crate::health::eviction::describe_eviction;
-
 /// Describes a node that is full or filling up, and has `other_bytes` outside the streams.
 ///
 /// `outgrowing_bytes` is the memory that it would need if consumers parked their backlogs.
@@ -51,8 +49,16 @@ pub(crate) fn shortage_problem(
 }
 
 /// Describes a node's eviction policy, if that can remove messages.
-pub(crate) fn eviction_problem(node: &str, memory: &NodeMemory) -> Option<Problem> {
-    let detail = format!("{}.", describe_eviction(node, memory)?);
+#[must_use]
+pub fn eviction_problem(node: &str, memory: &NodeMemory) -> Option<Problem> {
+    let policy = memory.evicting_policy.as_ref()?;
+    let when = match memory.usage {
+        MemoryUsage::Unlimited { .. } => "once it has a maxmemory and reaches it",
+        MemoryUsage::Limited { .. } | MemoryUsage::Hidden => "when it is full",
+    };
+    let detail = format!(
+        "Redis node {node} has maxmemory-policy {policy}, so it can delete unprocessed messages {when}."
+    );
     let title = "Redis may evict messages";
     let problem = Problem::new(ProblemKind::RedisMemory, Severity::Warning, ShardSet::new(), title, detail)
         .with_next_step(

@@ -37,7 +37,9 @@ pub fn problems(snapshot: Result<&GroupSnapshot, &CoordinatorError>, lag: &Group
     problems
 }
 
-fn unavailable(error: &CoordinatorError) -> Problem {
+/// Describes a group whose metadata cannot be read or written.
+#[must_use]
+pub fn unavailable(error: &CoordinatorError) -> Problem {
     let title = match error.code {
         ErrorCode::GroupMetadataMissing => "The metadata is missing",
         ErrorCode::GroupMetadataCorrupt => "The metadata is corrupt",
@@ -94,7 +96,9 @@ fn no_consumer_step(group: &Group) -> NextStep {
     NextStep::new("Start a consumer, because the resize waits for the group, or roll it back", roll_back)
 }
 
-fn correction(group: &Group) -> Option<Problem> {
+/// Describes a group's running metadata correction.
+#[must_use]
+pub fn correction(group: &Group) -> Option<Problem> {
     let correction = group.metadata_correction.as_ref()?;
     let detail = format!(
         "Grants and admin changes are suspended until all members have resynchronised (stored version {}, \

@@ -1,4 +1,4 @@
-//! Derives every problem that the API, metrics, CLI and console show (protocol: "Problems").
+//! Derives every problem that the API, metrics, logs, commands and console show (protocol: "Problems").
 //!
 //! The sampler calls `sampled` once per sample, which collects what `shards`, `failing`, `handlers` and
 //! `delays` find. It calls `memory` for each Redis node. For each request, `metadata` and `ownership` add
@@ -13,5 +13,5 @@ mod ownership;
 mod sampled;
 mod shards;
 
-pub use metadata::problems;
+pub use metadata::{correction, problems, unavailable};
 pub(crate) use sampled::{add_to_sample, dead_letters, stale_sample};

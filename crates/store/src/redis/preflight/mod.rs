@@ -97,9 +97,6 @@ async fn run_preflight(store: &RedisStore) -> Result<(), StoreError> {
         if let Some(error) = probe.write_error() {
             return Err(error);
         }
-        if let Some(error) = probe.out_of_memory() {
-            tracing::warn!(%error, "Redis is full; it rejects new messages, groups and shards");
-        }
         check_wait_permission(store, &key, deadline).await?;
     }
     if let Some(missing) = store.missing_metadata_permissions(&[]).await?.into_iter().next() {
