@@ -118,6 +118,14 @@ pub(super) async fn check(
         let message = format!("valid metadata for {}", count(groups.len(), "group"));
         report.ok("records", redis.key_pattern(), message);
     }
+    // Reported after the summary, because metadata that is being corrected is valid.
+    for group in &groups {
+        if let Some(problem) = correction(group) {
+            let hint = "wait for a running coordinator to finish the correction";
+            let key = redis.keys.metadata(&group.key);
+            report.problem_with_hint("metadata.correction", key, &problem, Some(hint.to_owned()));
+        }
+    }
     Inventory { groups, read_failures, listing_error, keys }
 }
 
@@ -342,10 +350,6 @@ async fn check_metadata(
             ),
             "compare the clocks of the Redis servers; see the `clock` check",
         );
-    }
-    if let Some(problem) = correction(group) {
-        let hint = "wait for a running coordinator to finish the correction";
-        report.problem_with_hint("metadata.correction", key, &problem, Some(hint.to_owned()));
     }
     if has_tombstone(redis, &group.key, keys).await {
         report.warning(

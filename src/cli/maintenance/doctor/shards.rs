@@ -1,4 +1,4 @@
-//! Checks the permissions on shards, and reports missing shards and messages that nobody will read.
+//! Checks the permissions on shards, and reports missing shards and stranded messages.
 
 use std::collections::{BTreeMap, BTreeSet};
 
