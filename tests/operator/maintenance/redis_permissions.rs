@@ -208,7 +208,7 @@ fn clients_write_only_the_keys_that_they_need() {
     let directory = tempfile::tempdir().unwrap();
     let redis = server(&directory);
     let run_as = |role: &str, command: &str| {
-        let login = format!("orders-{role}:{}_PASSWORD", role.to_uppercase());
+        let login = format!("{role}:{}_PASSWORD", role.to_uppercase());
         let client = redis::Client::open(format!("redis://{login}@127.0.0.1:{}", redis.port())).unwrap();
         let (name, arguments) = command.split_once(' ').unwrap();
         let arguments: Vec<&str> = arguments.split(' ').collect();
