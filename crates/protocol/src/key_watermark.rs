@@ -2,25 +2,36 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use ring::digest::{SHA256, digest};
-use serde::{Deserialize, Serialize};
+use serde::ser::Error as _;
+use serde::{Deserialize, Serialize, Serializer};
+use serde_json::value::{RawValue, to_raw_value};
 use thiserror::Error;
 
 /// A watermark with exceptions, which lets other keys pass a resize while some are blocked.
 ///
 /// Every unacknowledged message older than its epoch has its key among the held keys, with an epoch no
 /// higher than its own. The value is immutable, so the epoch cannot be paired with another list.
-/// Cloning and comparing take constant time.
-#[derive(Clone, Serialize, Deserialize)]
-#[serde(try_from = "EncodedKeyWatermark", into = "EncodedKeyWatermark")]
+/// Cloning takes constant time, and so does comparing after the first time.
+#[derive(Clone, Deserialize)]
+#[serde(try_from = "EncodedKeyWatermark")]
 pub struct KeyWatermark {
     epoch: u64,
     held_keys: Arc<[HeldKey]>,
-    hash: Arc<str>,
+    derived: Arc<Derived>,
+}
+
+/// The values that are computed on first use. Most loads of a group need neither, while the group's actor
+/// needs both for every member.
+#[derive(Default)]
+struct Derived {
+    hash: OnceLock<String>,
+    /// Copying this is much faster than escaping the long strings again.
+    json: OnceLock<Box<RawValue>>,
 }
 
 /// A key that has an unacknowledged message from before a resize.
@@ -33,18 +44,12 @@ pub struct HeldKey {
 }
 
 impl KeyWatermark {
-    /// Creates the value and computes its hash. A key that appears twice gets the lower epoch.
+    /// Creates the value. A key that appears twice gets the lower epoch.
     #[must_use]
     pub fn new(epoch: u64, mut held_keys: Vec<HeldKey>) -> Self {
         held_keys.sort_unstable_by_key(|held| (held.key_hash, held.epoch));
         held_keys.dedup_by_key(|held| held.key_hash);
-        let mut content = epoch.to_be_bytes().to_vec();
-        for held in &held_keys {
-            content.extend_from_slice(&held.key_hash.to_be_bytes());
-            content.extend_from_slice(&held.epoch.to_be_bytes());
-        }
-        let hash = BASE64_STANDARD.encode(digest(&SHA256, &content));
-        KeyWatermark { epoch, held_keys: held_keys.into(), hash: hash.into() }
+        KeyWatermark { epoch, held_keys: held_keys.into(), derived: Arc::default() }
     }
 
     /// Returns the highest `rsc-epoch` that may be processed for a key that is not held.
@@ -62,7 +67,14 @@ impl KeyWatermark {
     /// Returns the `keyWatermarkHash`, which identifies the epoch and the held keys by their content.
     #[must_use]
     pub fn hash(&self) -> &str {
-        &self.hash
+        self.derived.hash.get_or_init(|| {
+            let mut content = self.epoch.to_be_bytes().to_vec();
+            for held in self.held_keys() {
+                content.extend_from_slice(&held.key_hash.to_be_bytes());
+                content.extend_from_slice(&held.epoch.to_be_bytes());
+            }
+            BASE64_STANDARD.encode(digest(&SHA256, &content))
+        })
     }
 
     /// Returns the entry of a key, if it is held.
@@ -81,11 +93,21 @@ impl KeyWatermark {
 
 impl PartialEq for KeyWatermark {
     fn eq(&self, other: &Self) -> bool {
-        self.hash == other.hash
+        self.held_keys.len() == other.held_keys.len() && self.hash() == other.hash()
     }
 }
 
 impl Eq for KeyWatermark {}
+
+impl Serialize for KeyWatermark {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        if let Some(json) = self.derived.json.get() {
+            return json.serialize(serializer);
+        }
+        let json = to_raw_value(&EncodedKeyWatermark::from(self)).map_err(S::Error::custom)?;
+        self.derived.json.get_or_init(|| json).serialize(serializer)
+    }
+}
 
 /// Shows only the first keys, because there can be thousands.
 impl fmt::Debug for KeyWatermark {
@@ -94,7 +116,7 @@ impl fmt::Debug for KeyWatermark {
         formatter
             .debug_struct("KeyWatermark")
             .field("epoch", &self.epoch)
-            .field("hash", &self.hash)
+            .field("hash", &self.hash())
             .field("held_key_count", &self.held_keys.len())
             .field("held_keys", &self.held_keys.get(..SHOWN_KEYS).unwrap_or(&self.held_keys))
             .finish()
@@ -132,8 +154,8 @@ pub(crate) enum KeyHashesError {
     Length(usize),
 }
 
-impl From<KeyWatermark> for EncodedKeyWatermark {
-    fn from(value: KeyWatermark) -> Self {
+impl From<&KeyWatermark> for EncodedKeyWatermark {
+    fn from(value: &KeyWatermark) -> Self {
         let mut by_epoch: BTreeMap<u64, Vec<u8>> = BTreeMap::new();
         for held in value.held_keys() {
             by_epoch.entry(held.epoch).or_default().extend_from_slice(&held.key_hash.to_be_bytes());
