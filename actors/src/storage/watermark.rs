@@ -24,10 +24,8 @@ const SCAN_DELAY: Duration = Duration::from_secs(1);
 /// The shortest pause between two rounds of the scan. It limits how often the held keys change.
 const SCAN_INTERVAL: Duration = Duration::from_millis(500);
 /// A round asks Redis about every key, and each change stores and sends all of them. A pause in proportion
-/// to their number limits that work per second.
-const SCAN_INTERVAL_PER_KEY: Duration = Duration::from_micros(150);
-/// A longer round is interrupted, so that the watermark and finished keys do not wait for it.
-const MAX_ROUND_TIME: Duration = Duration::from_millis(500);
+/// to their number limits that work per second. A key that has finished waits for the next round.
+const SCAN_INTERVAL_PER_KEY: Duration = Duration::from_micros(60);
 const MAX_CONCURRENT_SCANS: usize = 4;
 
 /// The state of one wait. It outlives the tasks that measure, which restart with every change.
@@ -35,6 +33,8 @@ const MAX_CONCURRENT_SCANS: usize = 4;
 pub(crate) struct Measurement {
     started_at: Instant,
     next_round_at: Instant,
+    /// The epoch of the group's layout when it was last measured.
+    layout_epoch: u64,
     scan: KeyScan,
 }
 
@@ -50,7 +50,12 @@ pub(crate) struct Measured {
 impl Default for Measurement {
     fn default() -> Self {
         let now = Instant::now();
-        Measurement { started_at: now, next_round_at: now + SCAN_DELAY, scan: KeyScan::default() }
+        Measurement {
+            started_at: now,
+            next_round_at: now + SCAN_DELAY,
+            layout_epoch: 0,
+            scan: KeyScan::default(),
+        }
     }
 }
 
@@ -70,6 +75,11 @@ impl Measurement {
             let name = Some(key.consumer_group());
             fences::read(storage, key.stream_prefix(), shards, Some(ordering.layout), name).await
         };
+        if self.layout_epoch != ordering.layout.epoch {
+            // A further resize stops all keys until the next round, which may be far away.
+            self.layout_epoch = ordering.layout.epoch;
+            self.next_round_at = self.next_round_at.min(Instant::now() + SCAN_DELAY);
+        }
         let deadline = Instant::now() + MAX_WAIT;
         let is_scanning = ordering.is_waiting() && group.has_members;
         let mut poll_interval = Backoff::new(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
@@ -111,7 +121,10 @@ impl Measurement {
         SCAN_INTERVAL.max(SCAN_INTERVAL_PER_KEY * keys)
     }
 
-    /// Runs the scan's requests until none is left, or for [`MAX_ROUND_TIME`].
+    /// Runs the scan's requests until none is left.
+    ///
+    /// A round that outlasts the pause between rounds is interrupted, so that the watermark and finished keys
+    /// do not wait for it.
     async fn run_round(
         &mut self,
         storage: &Storage,
@@ -120,7 +133,7 @@ impl Measurement {
         fences: &BTreeMap<u32, ShardFence>,
     ) -> Result<()> {
         let messages = storage.messages()?;
-        let deadline = Instant::now() + MAX_ROUND_TIME;
+        let deadline = Instant::now() + self.scan_interval();
         self.scan.begin_round(ordering, fences);
         while Instant::now() < deadline {
             let requests: Vec<_> = self.scan.requests().take(MAX_CONCURRENT_SCANS).collect();

@@ -27,7 +27,7 @@ pub struct ScanLimits {
 
 impl Default for ScanLimits {
     fn default() -> Self {
-        ScanLimits { keys: 10_000, messages: 1_000_000, page: 500 }
+        ScanLimits { keys: 200_000, messages: 1_000_000, page: 500 }
     }
 }
 
@@ -101,6 +101,8 @@ struct ShardScan {
     walk: Walk,
     last_delivered: EntryId,
     queues: BTreeMap<QueueKey, Queue>,
+    /// The queues that have yet to be checked in this round. A request covers the first ones.
+    unchecked: BTreeMap<QueueKey, Check>,
 }
 
 /// The kind of message that a shard's walk lists next.
@@ -122,15 +124,12 @@ struct QueueKey {
 struct Queue {
     /// Ascending and never empty.
     ids: Vec<EntryId>,
-    check: Check,
 }
 
 /// The messages of a queue that have yet to be checked in this round.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Check {
-    /// The last message is unacknowledged, so the others do not matter.
-    #[default]
-    Nothing,
+    /// While the last message is unacknowledged, the others do not matter.
     Last,
     /// The last message was acknowledged. That proves nothing about earlier ones, because a consumer
     /// acknowledges a deleted message out of order.
@@ -153,8 +152,9 @@ impl KeyScan {
         }
         // An interrupted round is continued. Repeating its checks could starve its other requests.
         if self.requests().next().is_none() {
-            let queues = self.shards.values_mut().flat_map(|shard| shard.queues.values_mut());
-            queues.for_each(|queue| queue.check = Check::Last);
+            for shard in self.shards.values_mut() {
+                shard.unchecked = shard.queues.keys().map(|key| (*key, Check::Last)).collect();
+            }
         }
         self.target_epoch = ordering.layout.epoch;
         self.shards.retain(|index, _| fences.get(index).is_some_and(|fence| fence.exists));
@@ -336,6 +336,7 @@ impl ShardScan {
         self.walk = Walk::Pending;
         // This also forgets deleted messages that no consumer acknowledges.
         self.queues.retain(|key, _| key.epoch >= finished_before);
+        self.unchecked.retain(|key, _| key.epoch >= finished_before);
     }
 
     /// Moves past a page whose messages are all remembered.
@@ -353,13 +354,12 @@ impl ShardScan {
 
     /// Returns up to `limit` messages to check, from the end of each queue.
     fn unchecked_ids(&self, limit: usize) -> Vec<EntryId> {
-        let ids = self.queues.values().flat_map(|queue| {
-            let count = match queue.check {
-                Check::Nothing => 0,
+        let ids = self.unchecked.iter().flat_map(|(key, check)| {
+            let count = match check {
                 Check::Last => 1,
                 Check::All => limit,
             };
-            queue.ids.iter().rev().take(count)
+            self.queues.get(key).into_iter().flat_map(move |queue| queue.ids.iter().rev().take(count))
         });
         ids.take(limit).copied().collect()
     }
@@ -371,15 +371,20 @@ impl ShardScan {
         usage: &mut Usage,
     ) {
         let checked: BTreeSet<&EntryId> = checked.iter().collect();
-        self.queues.retain(|key, queue| {
+        // Each queue of the request has added at least one message to it.
+        let covered: Vec<QueueKey> = self.unchecked.keys().take(checked.len()).copied().collect();
+        for key in covered {
+            let Some(queue) = self.queues.get_mut(&key) else { continue };
             while queue.ids.pop_if(|id| acknowledged.contains(id)).is_some() {
                 usage.remove_one(key.key_hash);
-                queue.check = Check::All;
+                self.unchecked.insert(key, Check::All);
             }
-            if queue.ids.last().is_some_and(|id| checked.contains(id)) {
-                queue.check = Check::Nothing;
+            if queue.ids.last().is_none_or(|id| checked.contains(id)) {
+                self.unchecked.remove(&key);
             }
-            !queue.ids.is_empty()
-        });
+            if queue.ids.is_empty() {
+                self.queues.remove(&key);
+            }
+        }
     }
 }

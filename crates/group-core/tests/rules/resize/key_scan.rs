@@ -2,7 +2,7 @@
 //!
 //! The stream simulation covers its races with producers and consumers.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use rsc_group_core::{KeyOrder, KeyScan, ScanLimits, ScanReply, ScanRequest, ScannedMessage, ShardFence};
 use rsc_protocol::monitoring::EntryId;
@@ -49,14 +49,14 @@ impl Model {
         let mut reply = ScanReply { last_delivered: EntryId::MAX, ..ScanReply::default() };
         match request {
             ScanRequest::Pending { after, limit } => {
-                let later = pending.iter().filter(|message| message.id > *after);
+                let later = pending[pending.partition_point(|message| message.id <= *after)..].iter();
                 reply.messages = later.take(*limit).copied().collect();
                 reply.resume_after = reply.messages.get(limit - 1).map(|message| message.id);
             }
             ScanRequest::Messages { .. } => {}
             ScanRequest::Acknowledged(ids) => {
-                let pending: BTreeSet<_> = pending.iter().map(|message| message.id).collect();
-                reply.acknowledged = ids.iter().filter(|id| !pending.contains(id)).copied().collect();
+                let is_gone = |id: &EntryId| pending.binary_search_by_key(id, |message| message.id).is_err();
+                reply.acknowledged = ids.iter().copied().filter(is_gone).collect();
             }
         }
         reply
@@ -118,6 +118,17 @@ fn holds_as_many_keys_as_the_limit_once_the_others_have_finished() {
     model.round();
     model.acknowledge(3);
     assert_eq!(model.round(), (30, vec![(1, 10), (2, 10)], None));
+}
+
+/// With the model's small pages, this takes minutes if a request visits all keys.
+#[test]
+fn holds_200_000_keys_by_default() {
+    let limits = ScanLimits::default();
+    let messages: Vec<_> = (1..=200_000).map(|key| (key, 10)).collect();
+    let mut model = Model::new(limits.keys, limits.messages, &[&messages]);
+    assert_eq!(model.round().1.len(), 200_000);
+    model.acknowledge(7);
+    assert_eq!(model.round().1.len(), 199_999);
 }
 
 #[test]
