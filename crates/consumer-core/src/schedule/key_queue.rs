@@ -13,7 +13,7 @@ use super::batch::Batch;
 use super::fair_queue::Start;
 use super::gate::Gate;
 use super::history::{HARMED_AFTER, Harm, KeyHistory};
-use super::key_state::{KeyState, LastAttempt, Wait};
+use super::key_state::{HeldBy, KeyState, LastAttempt, Wait};
 use super::lane::Lane;
 use super::ledger::{Ledger, Room};
 use super::retained_call::RetainedCall;
@@ -824,6 +824,13 @@ impl KeyQueue {
 
     pub(super) fn is_stopped_by(&self, gate: &Gate) -> bool {
         self.admission(gate) != Some(Admission::Start)
+    }
+
+    /// Returns whether the key waits for its older messages, and `gate` does not change that.
+    pub(super) fn stays_held(&self, gate: &Gate) -> bool {
+        let is_held =
+            |first: &Parked| gate.admit_by_watermarks(first.key_hash, first.epoch) != Admission::Start;
+        self.state == KeyState::Held(HeldBy::OlderMessages) && self.parked.front().is_some_and(is_held)
     }
 
     /// Returns the first message, if it has failed.

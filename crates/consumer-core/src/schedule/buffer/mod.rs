@@ -560,11 +560,14 @@ impl Buffer {
     /// Holds and frees the buffered messages after the gate has changed.
     fn apply_gate(&mut self) {
         if !mutant!(KeepReadyWhenHeld) {
-            for queue_id in self.select(|queue| queue.is_stopped_by(&self.gate)) {
+            for queue_id in
+                self.select(|queue| queue.state().lane().is_some() && queue.is_stopped_by(&self.gate))
+            {
                 self.withdraw(queue_id);
             }
         }
-        for queue_id in self.select(|queue| !queue.state().is_blocked()) {
+        // A change of the held keys usually releases few of them.
+        for queue_id in self.select(|queue| !queue.state().is_blocked() && !queue.stays_held(&self.gate)) {
             self.reschedule(queue_id);
         }
         self.admit();
