@@ -137,6 +137,18 @@ fn retry_ends_one_delay_unless_another_attempt_has_started_since() {
 }
 
 #[test]
+fn repeated_retry_ends_while_its_message_waits_for_a_handler() {
+    let mut world = World::default();
+    let consumer = world.start("a");
+    world.fail_for_long(consumer);
+    for _ in 0..2 {
+        world.request(consumer, KeyRequest::Retry { id: id(1), attempts: 8 });
+        assert_eq!(world.consumers[&consumer].requests, []);
+    }
+    assert!(world.take(consumer, CallKind::Handler).is_some());
+}
+
+#[test]
 fn retry_ends_the_delay_of_a_declined_message_once() {
     let mut world = World::default();
     let consumer = world.start("a");

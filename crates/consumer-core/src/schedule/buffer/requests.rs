@@ -36,7 +36,11 @@ impl Buffer {
         let mut due = Vec::new();
         for queue_id in self.select(|queue| requested_after(queue).is_some()) {
             let queue = &self.queues[&queue_id];
-            if Some(queue.attempts()) > requested_after(queue) {
+            // Its request would change nothing, and take the room of others until a handler is free.
+            let is_due_already = Some(queue.attempts()) == requested_after(queue)
+                && queue.state().is_due()
+                && queue.retry_at() <= now;
+            if is_due_already || Some(queue.attempts()) > requested_after(queue) {
                 ended.extend(queue.first_id());
             } else if queue.state().is_blocked() {
                 ended.extend(queue.first_id());
