@@ -45,7 +45,7 @@ groups:
           severity: critical
         annotations:
           summary: Redis has reached its memory limit
-          description: Consumers keep working, but nothing can be published. Run rsc health to see the largest streams, or raise maxmemory.
+          description: Nothing can be published, so handlers that publish are stuck too. Run rsc health to see the largest streams, or raise maxmemory.
           runbook_url: docs/runbooks/redis-full.md
       - alert: RscRedisCommandsRejected
         expr: |

@@ -73,7 +73,7 @@ pub struct StoreHealth {
     /// Why the store rejects all writes, if it does.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub write_error: Option<String>,
-    /// Set while Redis is at `maxmemory`. Consumers keep working, but nothing can be added.
+    /// Set while Redis is at `maxmemory`. Consumers can read and acknowledge, but nothing can be added.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub out_of_memory: Option<String>,
     /// The masters whose streams wait for replicas. Absent if there are none.

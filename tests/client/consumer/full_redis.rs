@@ -1,11 +1,12 @@
-//! One key's backlog fills Redis.
+//! A backlog fills Redis.
 
 use std::time::Duration;
 
-use rsc_client::consumer::Consumer;
-use rsc_testkit::{Cli, Daemon, RedisServer, wait_until};
+use rsc_client::consumer::{Consumer, Message};
+use rsc_client::producer::Producer;
+use rsc_testkit::{Cli, Daemon, RedisServer, Stream, wait_until};
 
-use crate::support::{add_keyed, consumer_builder, failing_handler, setup_with};
+use crate::support::{add_keyed, consumer_builder, failing_handler, recording_handler, setup, setup_with};
 
 const HOUR: Duration = Duration::from_secs(3_600);
 const BACKLOG: u64 = 4_000;
@@ -66,4 +67,39 @@ async fn key_is_not_blamed_if_its_stream_is_a_small_part_of_the_memory() {
         health.contains("Let the group catch up") && !health.contains("acme")
     })
     .await;
+}
+
+/// Follows the runbook's section "A handler publishes".
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pipeline_finishes_with_less_new_memory_than_its_backlog_takes() {
+    let (redis, daemon, _stream, log) = setup(1).await;
+    let cli = Cli::for_daemon(&daemon);
+    Stream::create(&daemon.api(), "invoices", 1, &["g"]).await;
+    let last_stage = consumer_builder(&daemon, &redis, &log, "b").stream("invoices");
+    let _last_stage = last_stage.start(recording_handler(&log)).await.unwrap();
+    let producer = Producer::builder().coordinator(daemon.url()).redis(redis.url()).stream("invoices");
+    let producer = producer.start().await.unwrap();
+    let script = "for i = 1, 400 do
+        redis.call('XADD', KEYS[1], '*', 'rsc-key', i % 10, 'data', string.rep('x', 50000))
+        end";
+    redis.exec(&["EVAL", script, "1", "orders:0"]);
+    let full = used_memory(&redis) * 9 / 10;
+    redis.exec(&["CONFIG", "SET", "maxmemory", &full.to_string()]);
+    let forward = move |message: Message| {
+        let producer = producer.clone();
+        async move { producer.publish("key", &message.text("data").unwrap()).await.map(drop) }
+    };
+    let first_stage = consumer_builder(&daemon, &redis, &log, "a").max_retry_delay(Duration::from_secs(1));
+    let _first_stage = first_stage.start(forward).await.unwrap();
+    wait_until("the handler fails, and health has the advice", async || {
+        cli.run(&["pending", "orders", "g"]).await.stdout.contains("FAILING")
+            && cli.run(&["health"]).await.stdout.contains("publishes")
+    })
+    .await;
+
+    cli.run(&["pause", "orders", "g"]).await.expect_success();
+    assert!(log.numbers().is_empty());
+    redis.exec(&["CONFIG", "SET", "maxmemory", &(used_memory(&redis) * 5 / 4).to_string()]);
+    cli.run(&["resume", "orders", "g"]).await.expect_success();
+    log.wait_for_messages(400).await;
 }

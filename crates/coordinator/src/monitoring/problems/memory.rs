@@ -37,13 +37,19 @@ pub(crate) fn shortage_problem(
         }
         None => "Shrink the largest streams, or raise maxmemory".to_owned(),
     };
-    let detail = match outgrowing_bytes.filter(|_| condition == MemoryCondition::Filling) {
+    let mut detail = match outgrowing_bytes.filter(|_| condition == MemoryCondition::Filling) {
         Some(bytes) => {
             let needed = format_bytes(bytes);
             format!("Redis node {node} {usage}, and needs up to {needed} if consumers park their backlogs.")
         }
         None => format!("Redis node {node} {usage}, and {effect}."),
     };
+    if condition == MemoryCondition::Full {
+        // This is not the next step, which a group's own advice replaces.
+        detail.push_str(
+            " A group whose handler publishes cannot catch up: pause it, raise maxmemory, and resume it.",
+        );
+    }
     Problem::new(ProblemKind::RedisMemory, severity, ShardSet::new(), title, detail)
         .with_next_step(step, Action::ShowHealth)
 }
