@@ -137,6 +137,11 @@ error_codes! {
     /// target once the migration only waits for removed shards to drain. Wait, or roll it back. In
     /// `GET …/migrations`, `waitsFor` and `drain` show what remains.
     ActiveMigrationExists = ("ACTIVE_MIGRATION_EXISTS", 409, Reread),
+    /// After the resize, blocked keys would stop a group until someone repairs them. Nothing was changed.
+    ///
+    /// Fix or skip the messages that `rsc pending` shows. To resize anyway, pass `--force` to `rsc scale`,
+    /// or leave `rejectIfBlocked` out of the request.
+    GroupWouldStop = ("GROUP_WOULD_STOP", 409, Reread),
     /// A group is moving its cursors.
     ///
     /// Until then it cannot start another seek, and its stream cannot be scaled. `rsc describe` shows
@@ -233,8 +238,8 @@ error_codes! {
     RedisUnavailable = ("REDIS_UNAVAILABLE", 503, Retry),
     /// Redis has reached `maxmemory`, and rejects new messages, groups and shards.
     ///
-    /// Existing groups keep working. Let consumers catch up and turn on retention, or raise
-    /// `maxmemory`.
+    /// Raise `maxmemory`, or let consumers catch up and turn on retention. A group whose handler
+    /// publishes cannot catch up until memory is free.
     RedisOutOfMemory = ("REDIS_OUT_OF_MEMORY", 503, CallOperator),
     /// A command that the coordinator requires is denied by an ACL, or disabled.
     ///

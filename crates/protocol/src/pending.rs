@@ -38,6 +38,9 @@ pub struct ShardReport {
     /// The number of keys that are not merely [busy](KeyState::Busy), including unlisted ones.
     #[serde(default)]
     pub blocked_keys: u64,
+    /// How many of those are [held](KeyState::Held). Their older messages are counted elsewhere.
+    #[serde(default)]
+    pub held_keys: u64,
     /// The keys whose last attempt has failed, including unlisted ones. Absent if there are none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failing: Option<FailingKeys>,
@@ -270,7 +273,7 @@ pub fn shorten_error(error: &str) -> &str {
 }
 
 pub(crate) fn shorten(text: &str, max_bytes: usize) -> &str {
-    (0..=max_bytes).rev().find_map(|end| text.get(..end)).unwrap_or_default()
+    (0..=max_bytes.min(text.len())).rev().find_map(|end| text.get(..end)).unwrap_or_default()
 }
 
 /// Response of `GET …/pending`.

@@ -120,6 +120,9 @@ pub struct ScaleRequest {
     /// The handling of removed shards. Defaults to `KEEP`.
     #[serde(default)]
     pub retire: Option<Retire>,
+    /// Reject the request if blocked keys would stop a group until someone repairs them (extension).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub reject_if_blocked: bool,
     /// Return the plan without changing anything.
     #[serde(default)]
     pub dry_run: bool,

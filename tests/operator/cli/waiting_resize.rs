@@ -64,7 +64,9 @@ async fn says_which_groups_will_wait_and_why() {
         busy.contains("only their keys wait") && idle.ends_with("the whole group waits"),
         "{busy}\n{idle}"
     );
-    publish(&redis, 3, 10_000);
+    for _ in 0..20 {
+        publish(&redis, 3, 10_000);
+    }
     assert!(waits(8).await[0].contains("the whole group waits while these have more than"));
     assert_eq!(waits(4).await, [""; 0], "the count does not change");
 
@@ -78,31 +80,57 @@ async fn says_which_groups_will_wait_and_why() {
     assert!(run(&cli, "scale orders 8 --reason r").await.contains("group \"busy\" will wait"));
 }
 
+/// Stores the report of shard 0, and returns the exit code of a resize's dry run.
+async fn plan_with_report(redis: &RedisServer, cli: &Cli, mut report: serde_json::Value) -> i32 {
+    report["memberId"] = json!("m");
+    redis.exec(&["HSET", "orders:{orders:0}:g:mailbox", "report", &report.to_string()]);
+    cli.run(&["scale", "orders", "8", "--dry-run"]).await.code
+}
+
 #[tokio::test]
-async fn says_that_a_group_will_stop_if_more_keys_fail_than_can_be_held() {
+async fn refuses_a_resize_if_more_keys_are_blocked_than_can_be_held() {
     let redis = RedisServer::start();
-    let daemon = Daemon::redis(&redis).long_lease().start();
-    let api = daemon.api();
-    let stream = Stream::create(&api, "orders", 2, &["g"]).await;
-    heartbeat_until_stable(&api, stream.group(), &mut [Member::new(&api, stream.group(), "m")]).await;
-    for shard in 0..2 {
-        publish(&redis, shard, 6_000);
-        deliver(&redis, "g", shard);
+    let daemon = Daemon::redis(&redis).start();
+    let cli = Cli::for_daemon(&daemon);
+    let stream = Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
+    for _ in 0..21 {
+        publish(&redis, 0, 10_000);
+        deliver(&redis, "g", 0);
     }
-    for (failing, blocked, expected) in [
-        (5_000, 5_000, "and then only their keys"),
-        (5_001, 5_001, "has 10002 failing keys"),
-        (5_001, 5_001, "the whole group will stop until they recover"),
-        (1, 6_000, "has 12000 blocked keys"),
+    for (held_keys, code) in [(1, 0), (0, 4)] {
+        let report = json!({"blockedKeys": 200_001, "heldKeys": held_keys});
+        assert_eq!(plan_with_report(&redis, &cli, report).await, code);
+    }
+    let accepted = stream.scale_with(8, &json!({})).await;
+    assert!(accepted.warnings.concat().contains("200001 blocked keys"), "{accepted:?}");
+}
+
+#[tokio::test]
+async fn refuses_a_resize_if_one_message_would_stop_the_group() {
+    let redis = RedisServer::start();
+    let daemon = Daemon::redis(&redis).start();
+    let cli = Cli::for_daemon(&daemon);
+    Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
+    let keyed: String = redis.query(&["XADD", "orders:0", "*", "rsc-key", "a"]);
+    let finished = publish(&redis, 0, 1);
+    let keyed_by_field = publish(&redis, 0, 1);
+    deliver(&redis, "g", 0);
+    redis.exec(&["XACK", "orders:0", "g", &finished]);
+    for (id, state, key_list, code) in [
+        (&keyed, "FAILING", "COMPLETE", 0),
+        (&keyed, "FAILING", "SHARD_BLOCKED", 4),
+        (&keyed, "RUNNING", "SHARD_BLOCKED", 0),
+        (&finished, "FAILING", "SHARD_BLOCKED", 0),
+        (&keyed_by_field, "DELAYED", "COMPLETE", 0),
+        (&keyed_by_field, "FAILING", "COMPLETE", 4),
     ] {
-        let failing = json!({"count": failing, "longestMs": 0});
-        let report = json!({"memberId": "m", "blockedKeys": blocked, "failing": failing}).to_string();
-        for shard in 0..2 {
-            redis.exec(&["HSET", &format!("orders:{{orders:{shard}}}:g:mailbox"), "report", &report]);
-        }
-        let planned = run(&Cli::for_daemon(&daemon), "scale orders 8 --dry-run").await;
-        assert!(planned.contains(expected), "{planned}");
+        let row = json!({"id": id, "state": state, "key": "a", "attempts": 1, "queueLength": 1});
+        let report = json!({"keys": [row], "keyList": key_list});
+        assert_eq!(plan_with_report(&redis, &cli, report).await, code, "{row} {key_list}");
     }
+    let refused = cli.run(&["scale", "orders", "8", "--yes"]).await;
+    assert!(refused.code == 4 && refused.stderr.contains("--force"), "{refused:?}");
+    assert!(run(&cli, "scale orders 8 --force").await.contains("has no rsc-key"));
 }
 
 #[tokio::test]

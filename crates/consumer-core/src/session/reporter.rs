@@ -256,6 +256,7 @@ impl Reporter {
             context.consumer.saturation.report(context.settings().stalled_after, context.now);
         ShardReport {
             blocked_keys: summary.blocked_keys,
+            held_keys: summary.held_keys,
             failing: summary.failing,
             blocked: summary.blocked,
             keeps_declining: summary.keeps_declining,

@@ -2,6 +2,7 @@
 
 use rsc_protocol::hash::key_hash;
 use rsc_protocol::ordering::{HeldKey, KeyWatermark};
+use rsc_protocol::pending::ShardReport;
 
 use super::cancels::discard;
 use super::*;
@@ -76,6 +77,16 @@ fn read_of_requests_releases_only_the_keys_that_were_free_when_it_was_sent() {
     assert_eq!(world.handle_ready(consumer), 2);
     world.answer_read_of_requests(consumer);
     assert_eq!(world.handle_ready(consumer), 3);
+}
+
+#[test]
+fn report_counts_the_held_keys() {
+    let mut world = World::default();
+    let consumer = world.start_after_resize("abbc", &holding("bc"));
+    world.confirm(consumer, &holding("b"));
+    world.wait(consumer, 3 * SECOND);
+    let report = ShardReport::decode(world.consumers[&consumer].report.as_bytes()).unwrap();
+    assert_eq!(report.held_keys, 1);
 }
 
 #[test]

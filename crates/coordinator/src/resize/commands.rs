@@ -16,13 +16,14 @@ use rsc_protocol::{ErrorCode, GroupKey, Timestamp};
 use rsc_store::MutexToken;
 
 use super::drain::group_names;
+use super::forecast::Forecast;
 use super::preconditions::{
     check_groups, check_no_correction, check_no_seek, check_resumable, check_target, migration_conflict,
     migration_in_the_way, migration_not_found, rollback_not_allowed,
 };
 use super::reconcile::{PassResult, commit_step, new_migration_id, reconcile};
 use super::status::describe_wait;
-use super::{Resizes, dry_run, forecast, key_order};
+use super::{Resizes, dry_run, key_order};
 use crate::admin::validate::check_request;
 use crate::admin::warnings;
 use crate::health::blocked;
@@ -127,7 +128,9 @@ async fn check_and_scale(
         blocked::ensure_free_memory(&resizes.health).await?;
     }
     // This comes first, because the backlog afterwards includes messages that nothing waits for.
-    let mut warnings = forecast(resizes, &groups, target).await;
+    let waits = forecast(resizes, &groups, target).await;
+    let rejection = waits.rejection().filter(|_| request.reject_if_blocked);
+    let mut warnings = waits.into_warnings();
     if request.retire == Some(Retire::Delete) {
         warnings.extend(warnings::of_shard_deletion(&resizes.storage, prefix, &groups, target).await?);
     }
@@ -135,7 +138,11 @@ async fn check_and_scale(
         blocked::ensure_writable(&resizes.health, &groups).await?;
         let mut plan = dry_run::plan(resizes, prefix, &groups, target, request).await?;
         plan.warnings.extend(warnings);
+        plan.refusals.extend(rejection.as_ref().map(ToString::to_string));
         return Ok(ScaleOutcome::Planned(plan));
+    }
+    if let Some(rejection) = rejection {
+        return Err(rejection);
     }
     let scale =
         |token| async move { scale_locked(resizes, prefix, only_group, target, request, &token).await };
@@ -155,11 +162,11 @@ async fn check_and_scale(
 }
 
 /// Predicts the waits that follow if `groups` change to `shard_count`.
-async fn forecast(resizes: &Resizes, groups: &[Group], shard_count: u32) -> Vec<String> {
+async fn forecast(resizes: &Resizes, groups: &[Group], shard_count: u32) -> Forecast {
     if changes_nothing(groups, shard_count) {
-        return Vec::new();
+        return Forecast::default();
     }
-    forecast::warnings(&resizes.storage, groups).await
+    Forecast::read(&resizes.storage, groups).await
 }
 
 /// The action that a scale request leads to.
@@ -416,8 +423,11 @@ async fn roll_back_locked(
     {
         return Err(rollback_not_allowed(migration));
     }
-    let warnings =
-        if is_repeat { Vec::new() } else { forecast(resizes, &groups, migration.from_shard_count).await };
+    let warnings = if is_repeat {
+        Vec::new()
+    } else {
+        forecast(resizes, &groups, migration.from_shard_count).await.into_warnings()
+    };
     if request.dry_run {
         blocked::ensure_writable(&resizes.health, &groups).await?;
         if published && !is_repeat {

@@ -1,4 +1,4 @@
-//! Warns about the groups that will wait after a resize (protocol: "Waiting groups").
+//! Predicts which groups will wait or stop after a resize (protocol: "Waiting groups").
 //!
 //! This reads the current backlog and says what will wait for it. The group's problems say why the
 //! backlog is there.
@@ -6,12 +6,15 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use futures_util::{StreamExt, stream};
+use futures_util::{StreamExt, TryStreamExt, stream};
 use rsc_actors::error::{CoordinatorError, Result};
 use rsc_actors::storage::Storage;
-use rsc_group_core::{Group, ScanLimits, ShardSet};
+use rsc_group_core::{Group, ScanLimits, ScanRequest, ShardSet};
+use rsc_protocol::ErrorCode;
+use rsc_protocol::key_list::Coverage;
 use rsc_protocol::lag::Backlog;
-use rsc_store::{MessageStore, ShardSample};
+use rsc_protocol::pending::{KeyReport, KeyState, ShardReport};
+use rsc_store::{MessageStore, ShardSample, StoreError};
 
 use crate::stream::samples::{backlog, sample_now};
 
@@ -28,34 +31,63 @@ struct Unfinished {
     total: Backlog,
 }
 
-/// A group's keys that more consumers would not finish, according to the reports of the shards' owners.
+/// The part of a shard's backlog that more consumers would not finish, according to its owner's report.
 #[derive(Default)]
-struct BlockedKeys {
-    failing: u64,
-    /// Includes the failing ones.
-    all: u64,
+struct Blocked {
+    keys: u64,
+    messages: u64,
+    /// Describes a message that would stop the group on its own.
+    obstacle: Option<String>,
 }
 
-/// Returns a warning about each of `groups` that will not finish its messages promptly.
-///
-/// A failure to read the backlog becomes a warning, so that it does not prevent the resize.
-pub(super) async fn warnings(storage: &Storage, groups: &[Group]) -> Vec<String> {
-    let described = describe_waits(storage, groups).await;
-    described.unwrap_or_else(|error| vec![format!("could not check which groups will wait: {error}")])
+/// A description of each group that will not finish its messages promptly.
+#[derive(Default)]
+pub(super) struct Forecast {
+    /// The groups that would stop until someone repairs their blocked keys.
+    stops: Vec<String>,
+    waits: Vec<String>,
 }
 
-async fn describe_waits(storage: &Storage, groups: &[Group]) -> Result<Vec<String>> {
-    let delay = NOTICEABLE_DELAY.min(storage.settings.lag.stall_timeout);
-    let samples = read_shards(storage, groups).await?;
-    let mut warnings = Vec::new();
-    for group in groups {
-        let unfinished = Unfinished::of(group, &samples);
-        if !unfinished.is_finished_within(group, delay) {
-            let blocked = BlockedKeys::read(storage.messages()?, group, &unfinished).await;
-            warnings.push(describe_wait(group, &unfinished, &blocked));
+impl Forecast {
+    /// Reads the backlogs of `groups`. A failure becomes a warning, so that it does not prevent the resize.
+    pub(super) async fn read(storage: &Storage, groups: &[Group]) -> Self {
+        let mut forecast = Forecast::default();
+        if let Err(error) = forecast.add_groups(storage, groups).await {
+            forecast.waits.push(format!("could not check which groups will wait: {error}"));
         }
+        forecast
     }
-    Ok(warnings)
+
+    /// Returns the error for a request that must not stop any group.
+    pub(super) fn rejection(&self) -> Option<CoordinatorError> {
+        if self.stops.is_empty() {
+            return None;
+        }
+        let error = CoordinatorError::new(ErrorCode::GroupWouldStop, self.stops.join("; "));
+        Some(error.with_hint("fix or skip the messages that rsc pending shows, or use rsc scale --force"))
+    }
+
+    pub(super) fn into_warnings(self) -> Vec<String> {
+        [self.stops, self.waits].concat()
+    }
+
+    async fn add_groups(&mut self, storage: &Storage, groups: &[Group]) -> Result<()> {
+        let delay = NOTICEABLE_DELAY.min(storage.settings.lag.stall_timeout);
+        let samples = read_shards(storage, groups).await?;
+        for group in groups {
+            let unfinished = Unfinished::of(group, &samples);
+            let blocked = read_blocked(storage.messages()?, group, &unfinished.shards).await?;
+            if let Some(cause) = cause_of_stop(blocked) {
+                let name = group.key.consumer_group();
+                self.stops.push(format!(
+                    "the resize stops group {name:?} until its blocked messages are finished, because {cause}"
+                ));
+            } else if !unfinished.is_finished_within(group, delay) {
+                self.waits.push(describe_wait(group, &unfinished));
+            }
+        }
+        Ok(())
+    }
 }
 
 async fn read_shards(storage: &Storage, groups: &[Group]) -> Result<BTreeMap<u32, ShardSample>> {
@@ -99,49 +131,84 @@ impl Unfinished {
     }
 }
 
-impl BlockedKeys {
-    /// Adds up the reports, unless too few messages are pending for their keys to exceed the limit.
-    ///
-    /// A former owner's report counts too, because a handoff does not fix a key. One that cannot be read
-    /// does not.
-    async fn read(messages: &dyn MessageStore, group: &Group, unfinished: &Unfinished) -> Self {
-        let mut blocked = BlockedKeys::default();
-        if unfinished.total.pending <= max_held_keys() {
-            return blocked;
-        }
-        let reads = unfinished.shards.iter().map(|shard| messages.pending(&group.key, shard, &[]));
-        let reads: Vec<_> = reads.collect();
-        let mut shards = stream::iter(reads).buffer_unordered(messages.concurrency(MAX_CONCURRENT_SHARDS));
-        while let Some(shard) = shards.next().await {
-            let Ok(pending) = shard else { continue };
-            let Some(report) = pending.report else { continue };
-            blocked.failing += report.failing.map_or(0, |failing| failing.count).min(pending.count);
-            blocked.all += report.blocked_keys.min(pending.count);
-        }
-        blocked
+async fn read_blocked(store: &dyn MessageStore, group: &Group, shards: &ShardSet) -> Result<Vec<Blocked>> {
+    let reads: Vec<_> = shards.iter().map(|shard| Blocked::read(store, group, shard)).collect();
+    let blocked = stream::iter(reads).buffered(store.concurrency(MAX_CONCURRENT_SHARDS)).try_collect().await;
+    blocked.map_err(|error| {
+        CoordinatorError::store_logged(&error, "read blocked keys", group.key.stream_prefix())
+    })
+}
+
+impl Blocked {
+    /// Reads a shard's report. That of a former owner counts too, because a handoff does not fix a key.
+    async fn read(store: &dyn MessageStore, group: &Group, shard: u32) -> Result<Self, StoreError> {
+        let pending = store.pending(&group.key, shard, &[]).await?;
+        let Some(report) = pending.report else { return Ok(Blocked::default()) };
+        Ok(Blocked {
+            // If the older message of a held key is blocked, that message's shard counts the key.
+            keys: report.blocked_keys.saturating_sub(report.held_keys).min(pending.count),
+            messages: report.blocked.map_or(0, |blocked| blocked.count).min(pending.count),
+            obstacle: find_obstacle(store, group, shard, &report).await?,
+        })
     }
 }
 
-fn max_held_keys() -> u64 {
-    ScanLimits::default().keys as u64
+/// Describes a blocked message for which holding its key would not let the other keys continue.
+async fn find_obstacle(
+    store: &dyn MessageStore,
+    group: &Group,
+    shard: u32,
+    report: &ShardReport,
+) -> Result<Option<String>, StoreError> {
+    // A shard is also reported as blocked while the whole group waits for an earlier resize.
+    let blocks_shard =
+        report.key_list == Some(Coverage::ShardBlocked) && group.ordering.group_wait_cause().is_none();
+    if report.are_keys_routed && report.key_list != Some(Coverage::ShardBlocked) {
+        return Ok(None);
+    }
+    let needs_repair = |row: &&KeyReport| {
+        matches!(row.state, KeyState::Failing | KeyState::Overdue)
+            || (row.state == KeyState::Delayed && report.keeps_declining)
+    };
+    for id in report.keys.iter().filter(needs_repair).map(|row| row.id) {
+        // The reported key may come from a field, which the scan for held keys does not know.
+        let Some(after) = id.previous() else { continue };
+        let page = store.scan(&group.key, shard, &ScanRequest::Pending { after, limit: 1 }).await?;
+        let Some(message) = page.messages.iter().find(|message| message.id == id) else { continue };
+        if message.key_hash.is_none() {
+            return Ok(Some(format!("message {id} in shard {shard} is blocked and has no rsc-key field")));
+        }
+        if blocks_shard {
+            return Ok(Some(format!("all keys of shard {shard} wait behind blocked messages, such as {id}")));
+        }
+    }
+    Ok(None)
 }
 
-fn describe_wait(group: &Group, unfinished: &Unfinished, blocked: &BlockedKeys) -> String {
+/// Returns why the blocked keys of a group's shards cannot wait on their own, if they cannot.
+fn cause_of_stop(shards: Vec<Blocked>) -> Option<String> {
+    let limits = ScanLimits::default();
+    let keys: u64 = shards.iter().map(|blocked| blocked.keys).sum();
+    let messages: u64 = shards.iter().map(|blocked| blocked.messages).sum();
+    if keys > limits.keys as u64 {
+        return Some(format!(
+            "it has {keys} blocked keys, and at most {} can wait on their own",
+            limits.keys
+        ));
+    }
+    if keys > 0 && messages > limits.messages as u64 {
+        return Some(format!(
+            "it has {messages} of them, and at most {} can wait on their own",
+            limits.messages
+        ));
+    }
+    shards.into_iter().find_map(|blocked| blocked.obstacle)
+}
+
+fn describe_wait(group: &Group, unfinished: &Unfinished) -> String {
     let name = group.key.consumer_group();
     let total = &unfinished.total;
-    let max_keys = max_held_keys();
-    let stop = |count: u64, state: &str, end: &str| {
-        format!(
-            "group {name:?} has {count} {state} keys, and at most {max_keys} can wait on their own: \
-             the whole group will stop until they {end}"
-        )
-    };
-    if blocked.failing > max_keys {
-        return stop(blocked.failing, "failing", "recover");
-    }
-    if blocked.all > max_keys {
-        return stop(blocked.all, "blocked", "continue");
-    }
+    let max_keys = ScanLimits::default().keys as u64;
     // The scan for held keys does not run without members or during a seek (protocol: "Held keys").
     let effect = if group.live_members().next().is_none() || group.controls.seek.is_some() {
         "the whole group waits".to_owned()

@@ -252,6 +252,7 @@ pub(crate) fn scale_request(count: i64) -> ScaleRequest {
         reason: "a test".into(),
         deprecated_after: None,
         retire: None,
+        reject_if_blocked: false,
         dry_run: false,
     }
 }

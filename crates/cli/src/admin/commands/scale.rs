@@ -41,6 +41,9 @@ pub struct ScaleArguments {
     /// not complete earlier
     #[arg(long, value_name = "TIME", value_parser = parse_future_time)]
     deprecated_after: Option<Timestamp>,
+    /// Resize even if blocked keys would then stop a group until someone repairs them
+    #[arg(long)]
+    force: bool,
     #[command(flatten)]
     wait: WaitArguments,
     #[command(flatten)]
@@ -72,6 +75,7 @@ impl ScaleArguments {
                 RetireMode::Keep => Retire::Keep,
                 RetireMode::Delete => Retire::Delete,
             }),
+            reject_if_blocked: !self.force,
             dry_run,
         };
         client.mutate(Method::POST, &["streams", &self.stream, "scale"], &json!(request)).await

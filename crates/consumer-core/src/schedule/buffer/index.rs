@@ -123,6 +123,7 @@ pub(super) struct KeyIndex {
     /// By whether the failing time runs, and then the longest first.
     failing: Sorted<(bool, Reverse<i64>)>,
     blocked_keys: u64,
+    held_keys: u64,
     blocked_messages: u64,
     /// The rows that depend on more than their queue, and are computed for every report.
     pub(super) volatile: Vec<RowId>,
@@ -157,10 +158,12 @@ impl KeyIndex {
         });
         if let Some(former) = former {
             self.blocked_keys -= u64::from(former.is_blocked_key());
+            self.held_keys -= u64::from(former.is_held_key());
             self.blocked_messages -= former.blocked_messages();
         }
         if let Some(new) = new {
             self.blocked_keys += u64::from(new.is_blocked_key());
+            self.held_keys += u64::from(new.is_held_key());
             self.blocked_messages += new.blocked_messages();
         }
         self.note_changed_pages(former.filter(|row| row.is_listed), new.filter(|row| row.is_listed));
@@ -224,6 +227,10 @@ impl KeyIndex {
         Some(BlockedMessages { count: self.blocked_messages, oldest_id: self.blocked.first_value()? })
     }
 
+    pub(super) fn held_keys(&self) -> u64 {
+        self.held_keys
+    }
+
     pub(super) fn oldest_queued(&self) -> Option<EntryId> {
         self.queued.first_value()
     }
@@ -251,6 +258,10 @@ impl KeyIndex {
 impl Row {
     fn is_blocked_key(&self) -> bool {
         self.is_listed && self.state != KeyState::Busy
+    }
+
+    fn is_held_key(&self) -> bool {
+        self.is_listed && self.state == KeyState::Held
     }
 
     fn blocked_messages(&self) -> u64 {

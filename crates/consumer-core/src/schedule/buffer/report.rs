@@ -38,6 +38,7 @@ const CHECKS_PER_ROUND: usize = 256;
 /// The parts of a shard's report that describe its keys. See [`pending::ShardReport`].
 pub(crate) struct KeySummary {
     pub(crate) blocked_keys: u64,
+    pub(crate) held_keys: u64,
     pub(crate) failing: Option<FailingKeys>,
     pub(crate) blocked: Option<BlockedMessages>,
     pub(crate) keeps_declining: bool,
@@ -195,6 +196,7 @@ impl Buffer {
         let deferred = self.tenants.first_deferred().map(|parked| parked.id);
         KeySummary {
             blocked_keys: self.index.blocked_keys(),
+            held_keys: self.index.held_keys(),
             failing: self.index.failing_keys(now),
             blocked: self.index.blocked_messages(),
             keeps_declining: self.harm_of_oldest_blocked(now) == Some(Harm::Declined),
