@@ -120,17 +120,6 @@ fn holds_as_many_keys_as_the_limit_once_the_others_have_finished() {
     assert_eq!(model.round(), (30, vec![(1, 10), (2, 10)], None));
 }
 
-/// With the model's small pages, this takes minutes if a request visits all keys.
-#[test]
-fn holds_200_000_keys_by_default() {
-    let limits = ScanLimits::default();
-    let messages: Vec<_> = (1..=200_000).map(|key| (key, 10)).collect();
-    let mut model = Model::new(limits.keys, limits.messages, &[&messages]);
-    assert_eq!(model.round().1.len(), 200_000);
-    model.acknowledge(7);
-    assert_eq!(model.round().1.len(), 199_999);
-}
-
 #[test]
 fn keys_of_a_later_epoch_do_not_use_up_the_limit() {
     let mut model = Model::new(2, 99, &[&[(1, 10)], &[(2, 20), (3, 20), (4, 20)]]);
@@ -148,4 +137,19 @@ fn holds_keys_at_watermark_zero() {
     let mut model = Model::new(9, 99, &[&[(1, 0)]]);
     model.ordering.watermark = 0;
     assert_eq!(model.round(), (30, vec![(1, 0)], None));
+}
+
+mod exhaustive {
+    use super::*;
+
+    /// With the model's small pages, this takes minutes if a request visits all keys.
+    #[test]
+    fn holds_200_000_keys_by_default() {
+        let limits = ScanLimits::default();
+        let messages: Vec<_> = (1..=200_000).map(|key| (key, 10)).collect();
+        let mut model = Model::new(limits.keys, limits.messages, &[&messages]);
+        assert_eq!(model.round().1.len(), 200_000);
+        model.acknowledge(7);
+        assert_eq!(model.round().1.len(), 199_999);
+    }
 }
