@@ -210,21 +210,15 @@ impl CoordinatorClient {
 
     /// Adds the command that creates the stream to the error of a routing request, if that may help.
     fn name_missing_stream(&self, mut error: RequestError) -> RequestError {
-        let code = error.code();
-        let RequestError::Status { message, .. } = &mut error else { return error };
-        let stream = &self.stream;
-        let create = create_command(stream, self.group.as_deref());
-        let advice = format!("check its name, or create it with `{create} --shards N`");
-        match code {
-            // The route of a group fails only if the stream has no group at all.
-            Some(ErrorCode::StreamNotFound | ErrorCode::GroupNotFound) => {
-                *message = format!("stream {stream} does not exist; {advice}");
-            }
-            // A user that is limited to its streams is not told whether another one exists.
-            Some(ErrorCode::Forbidden) => {
-                *message = format!("{message}; if stream {stream} does not exist, {advice}")
-            }
-            _ => {}
+        // The route of a group fails only if the stream has no group at all.
+        if matches!(error.code(), Some(ErrorCode::StreamNotFound | ErrorCode::GroupNotFound))
+            && let RequestError::Status { message, .. } = &mut error
+        {
+            let stream = &self.stream;
+            let create = create_command(stream, self.group.as_deref());
+            *message = format!(
+                "stream {stream} does not exist; check its name, or create it with `{create} --shards N`"
+            );
         }
         error
     }
