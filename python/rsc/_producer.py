@@ -195,7 +195,8 @@ class Producer(BaseProducer):
         For raw fields, pass a `Message` in place of a pair. Only its key and fields are used.
 
         Raises:
-            BatchPublishError: Some messages failed. A batch is not atomic.
+            BatchPublishError: Some messages failed. A batch is not atomic: a failed message stops
+                the later ones with its key, and other keys go on.
         """
         operation = self._publish(list(map(_encode, messages)), traceparent, tracestate)
         return _all(_bridge.result_directly(operation))

@@ -49,7 +49,7 @@ const CLIENT: &[Metric] = define! {
     Counter rsc_client_producer_failed_total(reason)
         "Failed publishes: `routing_expired`, `routing_rejected`, `no_shards`, `stale_route`, \
          `out_of_memory`, `too_large`, `invalid_data`, `no_fields`, `reserved_field`, `rejected`, \
-         `unavailable`, `closed`, `unknown` (may have succeeded).";
+         `unavailable`, `earlier_failed`, `closed`, `unknown` (may have succeeded).";
     Histogram rsc_client_producer_publish_seconds()
         "Latency of a successful publish. Each message of a batch reports the batch's latency.";
     Counter rsc_client_producer_refresh_total(outcome) "Routing requests: `done`, `failed`.";

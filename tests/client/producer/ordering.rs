@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::join_all;
 use redis::streams::StreamRangeReply;
-use rsc_client::producer::{Producer, PublishError};
+use rsc_client::producer::{Message, Producer, PublishError};
 use rsc_protocol::envelope;
 use rsc_protocol::hash::shard_of;
 use rsc_testkit::{Proxy, wait_until};
@@ -105,11 +105,17 @@ async fn close_waits_for_a_resend_and_skips_cancelled_messages() {
 }
 
 #[tokio::test]
-async fn bad_message_does_not_fail_its_neighbours() {
+async fn bad_message_stops_only_its_key() {
     let redis = start_redis();
-    let wide = |number, fields| (1..fields).fold(message(number), |message, _| message.field("f", "v"));
+    let widen = |message: Message, fields| (1..fields).fold(message, |message, _| message.field("f", "v"));
     let producer = builder(&redis, SINGLE).await.start().await.unwrap();
-    let messages = vec![message(0), wide(1, 3_901), message(2).field(envelope::EPOCH, "1"), wide(3, 3_900)];
+    let messages = vec![
+        message(0),
+        widen(message(1), 3_901),
+        message(2).field(envelope::EPOCH, "1"),
+        widen(Message::new("other").field("number", "3"), 3_900),
+        message(4),
+    ];
     let outcomes = producer.publish_batch(messages).await;
     assert!(
         matches!(
@@ -118,11 +124,13 @@ async fn bad_message_does_not_fail_its_neighbours() {
                 Ok(_),
                 Err(PublishError::TooLarge { unit: "fields", .. }),
                 Err(PublishError::ReservedField { .. }),
-                Ok(_)
+                Ok(_),
+                Err(PublishError::EarlierFailed { .. })
             ]
         ),
         "{outcomes:?}"
     );
+    assert!(!outcomes[4].as_ref().unwrap_err().is_retryable());
     assert_eq!(numbers(&redis), [0, 3]);
 }
 
@@ -175,4 +183,18 @@ async fn message_that_timed_out_is_not_sent_later() {
     redis.exec(&["REPLICAOF", "NO", "ONE"]);
     wait_until("the producer publishes again", async || publish(&producer, "key", 1).await.is_ok()).await;
     assert_eq!(numbers(&redis), [1]);
+}
+
+#[tokio::test]
+async fn message_is_not_retryable_after_an_invalid_one_of_its_key() {
+    let redis = start_redis();
+    let builder = builder(&redis, SINGLE).await;
+    let producer = builder.publish_timeout(Duration::from_millis(500)).start().await.unwrap();
+    redis.exec(&["REPLICAOF", "127.0.0.1", "1"]);
+    // After this wait, every valid message fails at once with a retryable error of its own.
+    publish(&producer, "key", 0).await.unwrap_err();
+    publish(&producer, "key", 0).await.unwrap_err();
+    let outcomes = producer.publish_batch(vec![message(1), Message::new("key"), message(2)]).await;
+    let retryable: Vec<_> = outcomes.into_iter().map(|outcome| outcome.unwrap_err().is_retryable()).collect();
+    assert_eq!(retryable, [true, false, false]);
 }

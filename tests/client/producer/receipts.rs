@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use rsc_client::producer::{Producer, ProducerBuilder, PublishError, Published};
+use rsc_client::producer::{Message, Producer, ProducerBuilder, PublishError, Published};
 use rsc_protocol::ordering::ShardLayout;
 use rsc_testkit::{Proxy, RedisServer, wait_until};
 use tokio::time::{Instant, sleep_until};
@@ -224,14 +224,17 @@ async fn outcome_is_known_after_the_routing_has_expired() {
 }
 
 #[tokio::test]
-async fn message_that_redis_cannot_take_fails_alone() {
+async fn message_that_redis_cannot_take_stops_only_its_key() {
     let redis = start_redis();
     redis.exec(&["CONFIG", "SET", "client-query-buffer-limit", "1mb"]);
     let producer = builder(&redis, SINGLE).await.start().await.unwrap();
-    let outcomes =
-        producer.publish_batch(vec![message(0).field("large", vec![0; 4 << 20]), message(1)]).await;
-    assert!(matches!(&outcomes[..], [Err(error), Ok(_)] if !error.may_be_published()), "{outcomes:?}");
-    assert_eq!(numbers(&redis), [1]);
+    let large = message(0).field("large", vec![0; 4 << 20]);
+    let other = Message::new("other").field("number", "2");
+    let outcomes = producer.publish_batch(vec![large, message(1), other]).await;
+    let [Err(first), Err(second), Ok(_)] = &outcomes[..] else { panic!("{outcomes:?}") };
+    assert!(!first.may_be_published(), "{first}");
+    assert!(second.is_retryable() && !second.may_be_published(), "{second}");
+    assert_eq!(numbers(&redis), [2]);
 }
 
 #[tokio::test]

@@ -233,7 +233,7 @@ async fn rejects_empty_and_oversized_messages() {
     let messages = [
         Message::new("key"),
         Message::new("key").field("field", vec![b'x'; 96]),
-        Message::new("key").field("field", vec![b'x'; 95]),
+        Message::new("other").field("field", vec![b'x'; 95]),
     ];
     let outcomes = producer.publish_batch(messages.to_vec()).await;
     assert!(matches!(outcomes[0], Err(PublishError::NoFields)));

@@ -34,8 +34,9 @@ use super::window::{Load, Window};
 /// sequence and sent_at (Unix microseconds).
 ///
 /// A message is sent again if its reply is lost, but never published twice. Failed messages are
-/// reported. SIGTERM or SIGINT finishes the messages in flight and exits; a second signal exits
-/// immediately. SIGHUP is ignored unless it runs on a terminal.
+/// reported. Later messages with the same key fail too if they were read together with the failed one.
+/// SIGTERM or SIGINT finishes the messages in flight and exits; a second signal exits immediately.
+/// SIGHUP is ignored unless it runs on a terminal.
 ///
 /// Exit codes: 0 all messages published; 1 some failed or were skipped, or the credentials expired;
 /// 2 invalid arguments.

@@ -114,6 +114,12 @@ pub enum PublishError {
         /// The underlying error.
         cause: Box<RedisClientError>,
     },
+    /// An earlier message of the same call and key has failed. This one is retryable if that one is.
+    #[error("message not published: an earlier message with its key failed ({cause})")]
+    EarlierFailed {
+        /// The error of the earlier message.
+        cause: Box<PublishError>,
+    },
     /// The producer is closed.
     #[error("message not published: the producer is closed")]
     Closed,
@@ -139,6 +145,7 @@ impl PublishError {
             | PublishError::Unavailable { .. }
             | PublishError::Indeterminate { .. } => true,
             PublishError::Rejected { cause, .. } => is_transient_code(&cause.code),
+            PublishError::EarlierFailed { cause } => cause.is_retryable(),
             PublishError::Misconfigured { .. }
             | PublishError::RoutingRejected { .. }
             | PublishError::NoShards { .. }
@@ -152,7 +159,7 @@ impl PublishError {
     }
 
     /// Every value of [`Self::reason`].
-    pub(super) const REASONS: [&'static str; 13] = [
+    pub(super) const REASONS: [&'static str; 14] = [
         "routing_expired",
         "routing_rejected",
         "no_shards",
@@ -165,6 +172,7 @@ impl PublishError {
         "rejected",
         "unavailable",
         "unknown",
+        "earlier_failed",
         "closed",
     ];
 
@@ -183,6 +191,7 @@ impl PublishError {
             PublishError::Rejected { .. } | PublishError::Misconfigured { .. } => "rejected",
             PublishError::Unavailable { .. } => "unavailable",
             PublishError::Indeterminate { .. } => "unknown",
+            PublishError::EarlierFailed { .. } => "earlier_failed",
             PublishError::Closed => "closed",
         }
     }

@@ -48,6 +48,7 @@ mod factory;
 mod health;
 mod message;
 mod metrics;
+mod open_call;
 mod outages;
 mod permissions;
 mod publish;
@@ -144,8 +145,9 @@ impl Producer {
 
     /// Publishes several messages, and returns their results in order.
     ///
-    /// Messages with the same key are never reordered, but the call is not atomic: one message can
-    /// fail while a later one succeeds. All of them must be sent within the publish timeout.
+    /// The call is not atomic. Once a message has failed, even with an unknown outcome, the later ones with
+    /// its key are not sent, and fail with [`PublishError::EarlierFailed`]. Other keys go on. All messages
+    /// must be sent within the publish timeout.
     pub async fn publish_batch(&self, messages: Vec<Message>) -> Vec<Result<Published, PublishError>> {
         publish::publish(&self.0.shared, messages).await
     }

@@ -18,6 +18,7 @@ use tokio::time::{Instant, sleep};
 use super::batch::{Reply, Request, Stop};
 use super::command::check_message;
 use super::error::PublishError;
+use super::open_call::OpenCall;
 use super::outages::Outages;
 use super::publish::{Call, Outcome};
 use super::receipt::{Receipt, Receipts};
@@ -121,13 +122,6 @@ pub(super) async fn run(
     }
 }
 
-/// A call with messages that have no outcome yet.
-struct OpenCall {
-    call: Call,
-    outcomes: Vec<Outcome>,
-    remaining: usize,
-}
-
 struct Sender<'a> {
     shared: &'a Shared,
     redis: &'a Redis,
@@ -149,32 +143,37 @@ impl Sender<'_> {
     /// Registers a call and adds its valid messages to `submissions`.
     fn admit(&mut self, call: Call, submissions: &mut Vec<Submission>) {
         let first_id = self.next_publish_id;
-        let before = submissions.len();
         self.next_publish_id += call.messages.len() as u64;
-        let outcomes = (first_id..).zip(call.messages.iter()).map(|(publish_id, message)| {
-            check_message(message, self.shared.max_message_size)?;
-            self.outages.check(&message.key)?;
-            submissions.push(Submission { publish_id, key: message.key.clone(), size: message.size() });
-            // A placeholder until `finish` is called.
-            Err(PublishError::Closed)
-        });
-        let outcomes = outcomes.collect();
-        match submissions.len() - before {
-            0 => drop(call.reply.send(outcomes)),
-            remaining => drop(self.calls.insert(first_id, OpenCall { call, outcomes, remaining })),
+        let mut open = OpenCall::new(call);
+        for (index, publish_id) in (first_id..self.next_publish_id).enumerate() {
+            let message = &open.messages()[index];
+            let checked = check_message(message, self.shared.max_message_size)
+                .and_then(|()| self.outages.check(&message.key))
+                .and_then(|()| open.check_order(index));
+            match checked {
+                Ok(()) => submissions.push(Submission {
+                    publish_id,
+                    key: message.key.clone(),
+                    size: message.size(),
+                }),
+                Err(error) => open.finish(index, Err(error)),
+            }
+        }
+        if open.is_complete() {
+            open.reply();
+        } else {
+            self.calls.insert(first_id, open);
         }
     }
 
     /// Records a message's outcome, and completes its call if it was the last one.
     fn finish(&mut self, publish_id: u64, outcome: Outcome) {
         let Some((&first_id, open)) = self.calls.range_mut(..=publish_id).next_back() else { return };
-        open.outcomes[(publish_id - first_id) as usize] = outcome;
-        open.remaining -= 1;
-        if open.remaining == 0
-            && let Some(OpenCall { call, outcomes, .. }) = self.calls.remove(&first_id)
+        open.finish((publish_id - first_id) as usize, outcome);
+        if open.is_complete()
+            && let Some(complete) = self.calls.remove(&first_id)
         {
-            // Fails if the call was cancelled.
-            let _ = call.reply.send(outcomes);
+            complete.reply();
         }
     }
 
@@ -193,15 +192,20 @@ impl Sender<'_> {
         wakes_in
     }
 
-    /// Builds the request for a batch, without the messages of cancelled calls.
+    /// Builds the request for a batch, without the messages of cancelled calls and of failed keys.
+    ///
+    /// A key is in one batch at a time, so its earlier messages are in this batch or have their outcomes.
     fn prepare(&mut self, batch: &Batch) {
         let mut request = Request::new(self.shared, self.redis, batch);
         for &publish_id in &batch.publish_ids {
             let Some((first_id, open)) = self.calls.range(..=publish_id).next_back() else { continue };
-            if open.call.reply.is_closed() {
+            let index = (publish_id - first_id) as usize;
+            if open.is_cancelled() {
                 self.finish(publish_id, Err(PublishError::Closed));
+            } else if let Err(error) = open.check_order(index) {
+                self.finish(publish_id, Err(error));
             } else {
-                request.add(publish_id, &open.call.messages, (publish_id - first_id) as usize);
+                request.add(publish_id, open.messages(), index);
             }
         }
         self.requests.push((request, self.receipts.take(self.shared, batch.shard)));
