@@ -167,7 +167,7 @@ function toBytes(fields: Record<string, string>, encoding: "utf8" | "base64") {
   return Object.entries(fields).map(([name, value]) => [name, Buffer.from(value, encoding)] as const);
 }
 
-/** Returns a message as the sidecar expects it. Throws `TypeError` for a value of the wrong type. */
+/** Returns the key and the fields of a message. Throws `TypeError` for a value of the wrong type. */
 export function encode({ key, data, fields = {} }: Content) {
   const text: Record<string, string> = Object.create(null);
   const binaryFields: Record<string, string> = Object.create(null);

@@ -3,6 +3,7 @@
 import {
   BatchPublishError,
   IndeterminateError,
+  InvalidMessageError,
   ProducerClosedError,
   PublishError,
   SidecarError,
@@ -11,15 +12,18 @@ import {
 import { ClientLog } from "./log.js";
 import { type Content, encode, type Fields, type Key } from "./message.js";
 import { checkText, PRODUCER_OPTIONS, type ProducerOptions, Settings } from "./settings.js";
-import { Sidecar } from "./sidecar.js";
+import { type Failure, Sidecar, toError } from "./sidecar.js";
 import { closedBeforeExit } from "./signals.js";
 import { currentTraceContext } from "./tracing.js";
 import type { Health } from "./types.js";
 
-/** The sidecar holds about this much of a producer's messages, and at least one. The others wait here. */
+/** The sidecar holds about this much of a producer's messages, and at least one call. Others wait here. */
 const WINDOW_BYTES = 16 << 20;
 /** The sidecar's memory for a message, in addition to its text. */
 const MESSAGE_OVERHEAD = 2_048;
+/** Limits the sidecar's memory for one call, and the length of its reply. */
+const MAX_CALL_BYTES = 1 << 30;
+const CALL_TOO_LARGE = "nothing was published: one call takes about 500 MiB or 500,000 messages at most";
 
 /** The location of a published message. */
 export interface Published {
@@ -37,7 +41,15 @@ export interface PublishOptions {
 }
 
 type TraceContext = Omit<PublishOptions, "fields">;
-type Encoded = ReturnType<typeof encode>;
+type Result = Published | PublishError;
+type Reply = (Published | Failure)[];
+type Bytes = string | { base64: string };
+
+/** A message as the sidecar expects it. */
+interface Outgoing {
+  key: Bytes;
+  fields: [name: string, value: Bytes][];
+}
 
 /**
  * Publishes each message to the shard for its key, in the order of the calls.
@@ -75,22 +87,23 @@ export class Producer<T = unknown> implements AsyncDisposable {
    * {@link start} does.
    */
   async publish(key: Key, data: T, options: PublishOptions = {}): Promise<Published> {
-    const message = encode({ key, data, fields: options.fields });
+    const message = toOutgoing({ key, data, fields: options.fields });
     const session = this.#open();
-    return session.publish(message, traceContextOf(options, session.log));
+    const [result] = await session.publish([message], traceContextOf(options, session.log));
+    if (result instanceof PublishError) throw result;
+    return result!;
   }
 
   /**
-   * Publishes several messages, keeping the order of each key.
+   * Publishes several messages, keeping the order of each key. All must be sent within `publishTimeout`.
    *
-   * @throws `BatchPublishError` if some messages failed. A batch is not atomic.
+   * @throws `BatchPublishError` if some messages failed. A batch is not atomic: a failed message stops the
+   * later ones with its key, and other keys go on.
    */
   async publishBatch(messages: Iterable<Content<T>>, options: TraceContext = {}): Promise<Published[]> {
-    const encoded = Array.from(messages, encode);
+    const outgoing = Array.from(messages, toOutgoing);
     const session = this.#open();
-    const trace = traceContextOf(options, session.log);
-    const keepFailure = (error: unknown) => (error instanceof PublishError ? error : Promise.reject(error));
-    const results = await Promise.all(encoded.map((one) => session.publish(one, trace).catch(keepFailure)));
+    const results = await session.publish(outgoing, traceContextOf(options, session.log));
     if (results.some((result) => result instanceof PublishError)) throw new BatchPublishError(results);
     return results as Published[];
   }
@@ -147,10 +160,10 @@ class Session {
   readonly id: number;
   readonly started: Promise<void>;
   readonly #settings: Settings;
-  /** Settles when the latest message has been sent. Each one waits for its predecessor. */
+  /** Settles when the latest call has been sent. Each one waits for its predecessor. */
   #lastSent: Promise<unknown>;
   #bytesInFlight = 0;
-  /** Wakes the one message or `close` that is next in line. */
+  /** Wakes the one call or `close` that is next in line. */
   #onReply: (() => void) | undefined;
   #closed: Promise<void> | undefined;
 
@@ -173,11 +186,19 @@ class Session {
     return this.#closed !== undefined || this.sidecar.error !== undefined;
   }
 
-  async publish(message: Encoded, trace: TraceContext): Promise<Published> {
-    const sent = this.#lastSent.then(() => this.#send(message, trace));
+  /** Makes one call to the sidecar, and returns the result of each message. */
+  async publish(messages: Outgoing[], trace: TraceContext): Promise<Result[]> {
+    const sent = this.#lastSent.then(() => this.#send(messages, trace));
     this.#lastSent = sent.catch(() => {});
-    const { reply } = await sent;
-    return reply;
+    try {
+      const { reply } = await sent;
+      return (await reply).map((result) =>
+        "class" in result ? (this.#settings.translate(toError(result)) as PublishError) : result,
+      );
+    } catch (error) {
+      if (error instanceof PublishError) return messages.map(() => error);
+      throw error;
+    }
   }
 
   close(): Promise<void> {
@@ -189,7 +210,7 @@ class Session {
     }));
   }
 
-  async #send(message: Encoded, trace: TraceContext): Promise<{ reply: Promise<Published> }> {
+  async #send(messages: Outgoing[], trace: TraceContext): Promise<{ reply: Promise<Reply> }> {
     const { sidecar } = this;
     await this.started.catch((error: unknown) => {
       // The end of the sidecar is reported below, as a failure that can be retried.
@@ -197,10 +218,13 @@ class Session {
     });
     await this.#waitUntilAtMost(WINDOW_BYTES);
     if (sidecar.error) throw new UnavailableError(`message not published: ${sidecar.error.message}`);
-    const bytes = sizeOf(message);
+    const bytes = messages.reduce((total, message) => total + sizeOf(message), 0);
+    if (bytes > MAX_CALL_BYTES) throw new InvalidMessageError(CALL_TOO_LARGE);
     this.#bytesInFlight += bytes;
-    const request = { id: sidecar.nextId(), client: this.id, message, ...trace };
-    const reply = sidecar.request<Published>("publish", request).catch((cause: unknown) => {
+    const request = { id: sidecar.nextId(), client: this.id, messages, ...trace };
+    const reply = sidecar.request<Reply>("publish", request).catch((cause: unknown) => {
+      // The request is longer than a string can be.
+      if (cause instanceof RangeError) throw new InvalidMessageError(CALL_TOO_LARGE, { cause });
       if (!(cause instanceof SidecarError)) throw this.#settings.translate(cause);
       throw new IndeterminateError(`message may have been published: ${cause.message}`, { cause });
     });
@@ -217,7 +241,22 @@ class Session {
   }
 }
 
-function sizeOf({ key, keyBase64, fields, binaryFields }: Encoded): number {
-  const texts = [key ?? keyBase64 ?? "", ...Object.entries(fields), ...Object.entries(binaryFields)].flat();
-  return texts.reduce((total, text) => total + text.length, MESSAGE_OVERHEAD);
+function toOutgoing(content: Content): Outgoing {
+  const { key, keyBase64, fields: textFields, binaryFields } = encode(content);
+  const fields: Outgoing["fields"] = [];
+  for (const [name, text] of Object.entries(textFields)) fields.push([wellFormed(name), wellFormed(text)]);
+  for (const [name, base64] of Object.entries(binaryFields)) fields.push([wellFormed(name), { base64 }]);
+  return { key: key === null ? { base64: keyBase64! } : wellFormed(key), fields };
+}
+
+/** The sidecar cannot parse a request that has half of a surrogate pair. */
+function wellFormed(text: string): string {
+  if (text.isWellFormed()) return text;
+  throw new InvalidMessageError("nothing was published: a key or field is not valid Unicode");
+}
+
+function sizeOf({ key, fields }: Outgoing): number {
+  const lengthOf = (bytes: Bytes) => (typeof bytes === "string" ? bytes : bytes.base64).length;
+  const fieldBytes = fields.reduce((total, [name, value]) => total + name.length + lengthOf(value), 0);
+  return MESSAGE_OVERHEAD + lengthOf(key) + fieldBytes;
 }

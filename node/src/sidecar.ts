@@ -28,7 +28,7 @@ export type Outcome = "done" | { failed: string } | { permanent: string } | { de
 /** Handles the messages of one call. It never rejects. */
 export type Receiver = (sidecar: Sidecar, deliveries: Delivery[], call: SignalSource) => Promise<Outcome>;
 
-interface Failure {
+export interface Failure {
   class: string;
   message: string;
   isRetryable: boolean;
@@ -280,7 +280,7 @@ function readLines(socket: Socket | undefined, onLine: (line: string) => void): 
   socket?.on("error", () => {});
 }
 
-function toError({ class: name, message, isRetryable }: Failure): Error {
+export function toError({ class: name, message, isRetryable }: Failure): Error {
   const classes = errors as unknown as Record<string, typeof errors.RscError | undefined>;
   const error = new (classes[name] ?? errors.RscError)(message);
   if (error instanceof errors.PublishError) error.isRetryable = isRetryable;

@@ -217,12 +217,13 @@ test("a producer reports each failure with its class", async () => {
   await assert.rejects(producer.publish("a", undefined), /InvalidMessageError: .* data, .* fields$/);
   await assert.rejects(producer.publish("\ud800", 1), rsc.InvalidMessageError);
   await assert.rejects(producer.publish("a", 1, { fields: { "rsc-key": "b" } }), /reserved/);
-  const batch = [1, "x".repeat(200)].map((data) => ({ key: "a", data }));
+  const batch = [1, "x".repeat(200), 3].map((data) => ({ key: "a", data }));
+  batch.push({ key: "b", data: 4 });
   const error: unknown = await producer.publishBatch(batch).catch((error: unknown) => error);
   assert.ok(error instanceof rsc.BatchPublishError && error.mayBePublished && !error.isRetryable);
   assert.deepEqual(
-    error.results.map((result) => result instanceof rsc.InvalidMessageError),
-    [false, true],
+    error.results.map((result) => (result instanceof Error ? result.name : "published")),
+    ["published", "InvalidMessageError", "PublishError", "published"],
   );
   assert.match(await producer.metrics(), /^rsc_client_producer_\w+{.*stream="orders".*} 1$/m);
 

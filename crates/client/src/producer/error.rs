@@ -72,7 +72,7 @@ pub enum PublishError {
         reason: String,
     },
     /// The message has no fields.
-    #[error("message not published: it needs at least one field")]
+    #[error("message not published: it needs data, or one or more fields")]
     NoFields,
     /// A field has the name of an envelope field (protocol: "Message envelope").
     #[error("message not published: the field name {name:?} is reserved")]

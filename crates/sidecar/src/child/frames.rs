@@ -4,14 +4,13 @@ use std::num::NonZeroUsize;
 use std::time::Duration;
 
 use rsc_client::consumer::{BoxError, Declined, MemberRejected, Message, Permanent};
-use rsc_client::producer::PublishError;
+use rsc_client::producer::{self, PublishError};
 use rsc_client::{ErrorCode, RequestError, StartError};
 use rsc_process::args::UsageError;
 use rsc_process::client::start_error;
 use rsc_protocol::monitoring::FieldText;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use serde_json::value::RawValue;
 
 use super::group::Operation;
 use super::settings::Settings;
@@ -29,13 +28,13 @@ pub(super) struct Batches {
 /// A line from the parent. One with an `id` gets exactly one [`Event::Reply`].
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase", rename_all_fields = "camelCase")]
-pub(super) enum Request<'a> {
+pub(super) enum Request {
     /// Runs a consumer. The reply comes when it has stopped.
     Consume { id: u64, group: String, batches: Option<Batches>, settings: Settings },
     /// Starts a producer.
     Produce { id: u64, settings: Settings },
-    #[serde(borrow)]
-    Publish(Publish<'a>),
+    /// Makes one call of a producer. The reply lists the result of each message.
+    Publish(Publish),
     /// Creates a client for the keys of a group.
     OpenGroup { id: u64, group: String, settings: Settings },
     /// Calls such a client.
@@ -55,14 +54,35 @@ pub(super) enum Request<'a> {
 }
 
 #[derive(Deserialize)]
-pub(super) struct Publish<'a> {
+pub(super) struct Publish {
     pub(super) id: u64,
     pub(super) client: u64,
-    /// One element of the body of `POST /publish/{stream}`.
-    #[serde(borrow)]
-    pub(super) message: &'a RawValue,
-    pub(super) traceparent: Option<String>,
-    pub(super) tracestate: Option<String>,
+    messages: Vec<Outgoing>,
+    traceparent: Option<String>,
+    tracestate: Option<String>,
+}
+
+/// A message to publish. The producer validates it, so that an invalid one stops its key.
+#[derive(Deserialize)]
+struct Outgoing {
+    key: FieldText,
+    fields: Vec<(String, FieldText)>,
+}
+
+impl Publish {
+    pub(super) fn into_messages(self) -> Vec<producer::Message> {
+        let convert = |Outgoing { key, fields }| {
+            let mut message = producer::Message::new(key.0);
+            for (name, value) in fields {
+                message = message.field(name, value.0);
+            }
+            match &self.traceparent {
+                Some(traceparent) => message.trace_context(traceparent, self.tracestate.clone()),
+                None => message,
+            }
+        };
+        self.messages.into_iter().map(convert).collect()
+    }
 }
 
 /// The way a handler has ended.
@@ -192,8 +212,8 @@ impl From<MemberRejected> for Failure {
 impl From<PublishError> for Failure {
     fn from(error: PublishError) -> Self {
         use PublishError::{
-            Closed, Indeterminate, NoShards, OutOfMemory, RoutingExpired, RoutingRejected, StaleRoute,
-            TooLarge, Unavailable,
+            Closed, Indeterminate, NoFields, NoShards, OutOfMemory, ReservedField, RoutingExpired,
+            RoutingRejected, StaleRoute, TooLarge, Unavailable,
         };
         let class = match error {
             Indeterminate { .. } => "IndeterminateError",
@@ -202,8 +222,7 @@ impl From<PublishError> for Failure {
                 "RoutingError"
             }
             OutOfMemory { .. } => "OutOfMemoryError",
-            // The other invalid messages do not get past the parser.
-            TooLarge { .. } => "InvalidMessageError",
+            TooLarge { .. } | NoFields | ReservedField { .. } => "InvalidMessageError",
             Closed => "ProducerClosedError",
             _ => "PublishError",
         };

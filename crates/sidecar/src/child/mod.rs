@@ -27,7 +27,7 @@ use listenfd::ListenFd;
 use metrics_exporter_prometheus::PrometheusHandle;
 use parking_lot::Mutex;
 use rsc_client::group::Group;
-use rsc_client::producer::{Producer, PublishError};
+use rsc_client::producer::{Producer, PublishError, Published};
 use rsc_process::client::status::install_recorder;
 use rsc_process::logging::{LogFormat, keep_only_warnings};
 use rustix::io::Errno;
@@ -45,7 +45,6 @@ use self::group::Operation;
 use self::parent::Parent;
 use self::settings::Settings;
 use self::wills::SharedWills;
-use super::publish::parse_message;
 
 /// A terminal, nodemon and systemd send these to the parent too, which decides what they mean.
 const IGNORED_SIGNALS: [Signal; 6] =
@@ -149,7 +148,7 @@ fn take_socket() -> io::Result<StdUnixStream> {
 
 impl Child {
     /// Never waits, so that a slow request cannot delay the result of a handler.
-    fn dispatch(&mut self, request: Request<'_>) {
+    fn dispatch(&mut self, request: Request) {
         while self.requests.try_join_next().or_else(|| self.consumers.try_join_next()).is_some() {}
         if let Request::Consume { settings, .. }
         | Request::Produce { settings, .. }
@@ -199,21 +198,19 @@ impl Child {
         });
     }
 
-    fn publish(&mut self, Publish { id, client, message, traceparent, tracestate }: Publish<'_>) {
-        let Some(Client::Producer(producer)) = self.client(client) else {
-            return self.parent.reply(id, Err(PublishError::Closed.into()));
+    fn publish(&mut self, request: Publish) {
+        let Some(Client::Producer(producer)) = self.client(request.client) else {
+            return self.parent.reply(request.id, Err(PublishError::Closed.into()));
         };
-        let mut message = match parse_message(message.get()) {
-            Ok(message) => message,
-            Err(error) => return self.parent.reply(id, Err(Failure::new("InvalidMessageError", error))),
-        };
-        if let Some(traceparent) = traceparent {
-            message = message.trace_context(traceparent, tracestate);
-        }
-        self.reply_later(id, async move {
-            let outcome = producer.publish_batch(vec![message]).await.pop();
-            let published = outcome.unwrap_or(Err(PublishError::Closed))?;
-            Ok(json!({ "shard": published.shard, "streamKey": published.stream_key, "id": published.id }))
+        self.reply_later(request.id, async move {
+            let outcomes = producer.publish_batch(request.into_messages()).await;
+            let results = outcomes.into_iter().map(|outcome| match outcome {
+                Ok(Published { shard, stream_key, id }) => {
+                    json!({ "shard": shard, "streamKey": stream_key, "id": id })
+                }
+                Err(error) => json!(Failure::from(error)),
+            });
+            Ok(results.collect())
         });
     }
 

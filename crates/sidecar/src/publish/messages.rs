@@ -44,16 +44,6 @@ impl Messages {
     }
 }
 
-/// Parses one element of a request's list.
-///
-/// An error from [`Unchecked::check`] has no line and column, because the Node package generates the JSON
-/// and the user never sees it.
-pub(crate) fn parse_message(json: &str) -> Result<Message, String> {
-    let unchecked: Unchecked = serde_json::from_str(json).map_err(shortened)?;
-    let Checked { message, .. } = unchecked.check().map_err(shortened)?;
-    Ok(message)
-}
-
 fn shortened(error: impl fmt::Display) -> String {
     error.to_string().chars().take(MAX_ERROR_CHARACTERS).collect()
 }

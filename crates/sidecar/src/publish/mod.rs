@@ -20,7 +20,6 @@ use tokio::sync::Mutex;
 use tokio::task::JoinHandle;
 
 use self::budget::Budget;
-pub(super) use self::messages::parse_message;
 use self::producers::{Producers, START_TIMEOUT};
 use self::request::{BODY_TIMEOUT, State};
 use super::secret::{SECRET_ENV, Secret};
