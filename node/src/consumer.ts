@@ -7,7 +7,7 @@ import { ClosedError, ConfigError, Declined, Permanent } from "./errors.js";
 import { ClientLog } from "./log.js";
 import { decode, type Message } from "./message.js";
 import { beginCall, type Scope } from "./running.js";
-import { checkText, CONSUMER_OPTIONS, type ConsumerOptions, rejectUnknown, Settings } from "./settings.js";
+import { checkOptions, checkText, CONSUMER_OPTIONS, type ConsumerOptions, Settings } from "./settings.js";
 import { type Outcome, type Receiver, Sidecar } from "./sidecar.js";
 import { stopOnSignals } from "./signals.js";
 import { startProcessSpan } from "./tracing.js";
@@ -84,8 +84,8 @@ export class Consumer<T = unknown> implements AsyncDisposable {
    * `RejectedError` if the coordinator rejects it, and `SidecarError` if the child process dies.
    */
   async run(handler: Handler<T>, options: RunOptions = {}): Promise<StopReport> {
-    const { handleSignals = true, ...unknown } = options;
-    rejectUnknown(unknown);
+    checkOptions(options, ["handleSignals"]);
+    const { handleSignals = true } = options;
     return this.#run(handler, (messages) => messages[0]!, handleSignals);
   }
 
@@ -97,10 +97,8 @@ export class Consumer<T = unknown> implements AsyncDisposable {
    * the faulty messages are alone, and only those are retried after a delay or dead-lettered.
    */
   async runBatches(handler: BatchHandler<T>, options: BatchOptions = {}): Promise<StopReport> {
-    if (typeof options !== "object")
-      throw new TypeError("options must be an object, such as { maxMessages: 500 }");
-    const { maxMessages = DEFAULT_MAX_MESSAGES, perKey = false, handleSignals = true, ...unknown } = options;
-    rejectUnknown(unknown);
+    checkOptions(options, ["maxMessages", "perKey", "handleSignals"]);
+    const { maxMessages = DEFAULT_MAX_MESSAGES, perKey = false, handleSignals = true } = options;
     if (typeof maxMessages !== "number") throw new TypeError("maxMessages must be a number");
     if (!Number.isSafeInteger(maxMessages) || maxMessages < 1) {
       throw new ConfigError("maxMessages must be a positive integer");

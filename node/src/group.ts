@@ -5,7 +5,7 @@
 import { ClosedError, ConfigError } from "./errors.js";
 import { ClientLog } from "./log.js";
 import { decode, type Delivery, encodeKey, type Key, type Message } from "./message.js";
-import { checkText, GROUP_OPTIONS, type GroupOptions, rejectUnknown, Settings } from "./settings.js";
+import { checkOptions, checkText, GROUP_OPTIONS, type GroupOptions, Settings } from "./settings.js";
 import { Sidecar } from "./sidecar.js";
 
 /**
@@ -125,8 +125,8 @@ export class Group<T = unknown> implements AsyncDisposable {
    * Without `cancel`, a handler that is running finishes first.
    */
   async skip(key: Key, options: SkipOptions = {}): Promise<Skipped> {
-    const { backlog = false, discard = false, cancel = false, reason = "", ...unknown } = options;
-    rejectUnknown(unknown);
+    checkOptions(options, ["backlog", "discard", "cancel", "reason"]);
+    const { backlog = false, discard = false, cancel = false, reason = "" } = options;
     if (typeof backlog !== "boolean") throw new TypeError("backlog must be a boolean");
     if (typeof discard !== "boolean") throw new TypeError("discard must be a boolean");
     if (typeof cancel !== "boolean") throw new TypeError("cancel must be a boolean");
@@ -140,8 +140,8 @@ export class Group<T = unknown> implements AsyncDisposable {
    * of one that exceeds 4 MiB are cut short.
    */
   async deadLetters(key: Key, options: { limit?: number } = {}): Promise<Message<T>[]> {
-    const { limit = 100, ...unknown } = options;
-    rejectUnknown(unknown);
+    checkOptions(options, ["limit"]);
+    const { limit = 100 } = options;
     if (!Number.isSafeInteger(limit) || limit < 1) throw new ConfigError("limit must be a positive integer");
     const deliveries = await this.#call<Delivery[]>(key, { deadLetters: { limit } });
     return deliveries.map((delivery) => decode<T>(delivery, new AbortController()));

@@ -11,7 +11,7 @@ import {
 } from "./errors.js";
 import { ClientLog } from "./log.js";
 import { type Content, encode, type Fields, type Key } from "./message.js";
-import { checkText, PRODUCER_OPTIONS, type ProducerOptions, Settings } from "./settings.js";
+import { checkOptions, checkText, PRODUCER_OPTIONS, type ProducerOptions, Settings } from "./settings.js";
 import { type Failure, Sidecar, toError } from "./sidecar.js";
 import { closedBeforeExit } from "./signals.js";
 import { currentTraceContext } from "./tracing.js";
@@ -87,6 +87,7 @@ export class Producer<T = unknown> implements AsyncDisposable {
    * {@link start} does.
    */
   async publish(key: Key, data: T, options: PublishOptions = {}): Promise<Published> {
+    checkOptions(options, ["fields", "traceparent", "tracestate"]);
     const message = toOutgoing({ key, data, fields: options.fields });
     const session = this.#open();
     const [result] = await session.publish([message], traceContextOf(options, session.log));
@@ -101,6 +102,7 @@ export class Producer<T = unknown> implements AsyncDisposable {
    * later ones with its key, and other keys go on.
    */
   async publishBatch(messages: Iterable<Content<T>>, options: TraceContext = {}): Promise<Published[]> {
+    checkOptions(options, ["traceparent", "tracestate"]);
     const outgoing = Array.from(messages, toOutgoing);
     const session = this.#open();
     const results = await session.publish(outgoing, traceContextOf(options, session.log));
@@ -242,6 +244,7 @@ class Session {
 }
 
 function toOutgoing(content: Content): Outgoing {
+  checkOptions(content, ["key", "data", "fields"], "message.");
   const { key, keyBase64, fields: textFields, binaryFields } = encode(content);
   const fields: Outgoing["fields"] = [];
   for (const [name, text] of Object.entries(textFields)) fields.push([wellFormed(name), wellFormed(text)]);

@@ -237,8 +237,15 @@ export class Settings {
 
   #setCredentials(credentials: Credentials | undefined): void {
     if (credentials === undefined) return;
-    if ("token" in credentials) return this.#set("--token", "token", credentials.token);
-    if ("tokenFile" in credentials) return this.#set("--token-file", "tokenFile", credentials.tokenFile);
+    if ("token" in credentials) {
+      checkOptions(credentials, ["token"], "credentials.");
+      return this.#set("--token", "token", credentials.token);
+    }
+    if ("tokenFile" in credentials) {
+      checkOptions(credentials, ["tokenFile"], "credentials.");
+      return this.#set("--token-file", "tokenFile", credentials.tokenFile);
+    }
+    checkOptions(credentials, ["username", "password"], "credentials.");
     this.login = {
       username: checkText("credentials.username", credentials.username),
       password: checkText("credentials.password", credentials.password),
@@ -248,8 +255,7 @@ export class Settings {
   #setRedis(redis: string | RedisSettings | undefined): void {
     if (redis === undefined) requireVariable("RSC_REDIS_URL", "redis");
     const settings: Partial<RedisSettings> = typeof redis === "string" ? { urls: redis } : (redis ?? {});
-    const unknown = Object.keys(settings).find((name) => !Object.hasOwn(REDIS_SETTINGS, name));
-    if (unknown !== undefined) throw new ConfigError(`unknown option redis.${unknown}`);
+    checkOptions(settings, Object.keys(REDIS_SETTINGS) as (keyof RedisSettings)[], "redis.");
     for (const [setting, [flag, variableName]] of Object.entries(REDIS_SETTINGS)) {
       const value = settings[setting as keyof RedisSettings];
       const name = setting === "urls" && typeof redis === "string" ? "redis" : `redis.${setting}`;
@@ -296,10 +302,13 @@ export function checkDuration(name: string, value: unknown): number {
   throw new ConfigError(`${name}: expected a duration with a unit, such as "30s" or "1h", not ${value}`);
 }
 
-/** Throws `ConfigError` if an option is left over after the known ones have been taken out. */
-export function rejectUnknown(options: object): void {
-  const [name] = Object.keys(options);
-  if (name !== undefined) throw new ConfigError(`unknown option ${name}`);
+/** Throws unless `options` is an object with only `known` properties. `prefix` precedes a name in the error. */
+export function checkOptions<T>(options: T, known: readonly (keyof T)[], prefix = ""): void {
+  if (typeof options !== "object" || options === null) {
+    throw new TypeError(`options must be an object, such as { ${known.join(", ")} }`);
+  }
+  const unknown = Object.keys(options).find((name) => !known.includes(name as keyof T));
+  if (unknown !== undefined) throw new ConfigError(`unknown option ${prefix}${unknown}`);
 }
 
 export function checkText(name: string, value: unknown): string {

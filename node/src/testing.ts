@@ -12,7 +12,13 @@ import { type Content, decode, encode, type Key, type Message } from "./message.
 import { Producer, type Published, type PublishOptions } from "./producer.js";
 import { Repeater } from "./repeats.js";
 import { callRedis, type RunningServers, startServers } from "./servers.js";
-import { checkDuration, type ConsumerOptions, type GroupOptions, type ProducerOptions } from "./settings.js";
+import {
+  checkDuration,
+  checkOptions,
+  type ConsumerOptions,
+  type GroupOptions,
+  type ProducerOptions,
+} from "./settings.js";
 import type { Duration } from "./types.js";
 
 const POLL_MS = 10;
@@ -37,13 +43,20 @@ for _, key in ipairs(redis.call('KEYS', '*')) do
 end
 return 1`;
 
-type Properties = Pick<
-  Message,
-  "signal" | "id" | "publishedAt" | "shard" | "deliveryCount" | "fencingToken" | "lastError"
->;
+const PROPERTIES = [
+  "signal",
+  "id",
+  "publishedAt",
+  "shard",
+  "deliveryCount",
+  "fencingToken",
+  "lastError",
+] as const;
+type Properties = Pick<Message, (typeof PROPERTIES)[number]>;
 
 /** Creates the message that a handler would get for this content. It needs no server. */
 export function createMessage<T>(content: Content<T> & Partial<Properties>): Message<T> {
+  checkOptions(content, ["key", "data", "fields", ...PROPERTIES]);
   const {
     id = `${Date.now()}-0`,
     shard = 0,
@@ -82,7 +95,9 @@ export class Deployment implements AsyncDisposable {
   readonly #clients: Closeable[] = [];
 
   /** Starts both servers. Throws `StartError` with the output of one that is missing or has failed. */
-  static async start({ config = "", redisServer }: DeploymentOptions = {}): Promise<Deployment> {
+  static async start(options: DeploymentOptions = {}): Promise<Deployment> {
+    checkOptions(options, ["config", "redisServer"]);
+    const { config = "", redisServer } = options;
     return new Deployment(await startServers(config, redisServer));
   }
 
@@ -94,7 +109,13 @@ export class Deployment implements AsyncDisposable {
   }
 
   /** Creates a stream with one group, which by default is named after the stream. */
-  async createStream<T = unknown>(name: string, group = name, { shards = 4 } = {}): Promise<Stream<T>> {
+  async createStream<T = unknown>(
+    name: string,
+    group = name,
+    options: { shards?: number } = {},
+  ): Promise<Stream<T>> {
+    checkOptions(options, ["shards"]);
+    const { shards = 4 } = options;
     const body = { initialShardCount: shards, consumerGroups: [group], requestedBy: "test", reason: "test" };
     const response = await fetch(`${this.urls.coordinator}/coord/v1/streams/${encodeURIComponent(name)}`, {
       method: "POST",

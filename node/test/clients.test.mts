@@ -250,7 +250,14 @@ test("a wrong setting rejects with its cause", async () => {
     await using producer = new rsc.Producer(stream, options);
     await producer.publish("a", 1);
   };
+  await using producer = new rsc.Producer("orders");
+  const delayed: object = { delay: 5_000 };
   const cases: [Promise<unknown>, string, RegExp][] = [
+    [producer.publish("a", 1, delayed), "ConfigError", /^unknown option delay$/],
+    [producer.publish("a", 1, 5_000 as never), "TypeError", /^options must be an object/],
+    [producer.publishBatch([], delayed), "ConfigError", /^unknown option delay$/],
+    [producer.publishBatch([{ key: "a", data: 1, ...delayed }]), "ConfigError", /message\.delay$/],
+    [consume({ credentials: { token: "a", user: "b" } }), "ConfigError", /credentials\.user$/],
     [consume({ concurency: 2 }), "ConfigError", /^unknown option concurency$/],
     [consume({ concurrency: 0 }), "ConfigError", /^concurrency: must be between 1 and 1000$/],
     [consume({ concurrency: "2" }), "TypeError", /^concurrency must be a number$/],
