@@ -148,7 +148,9 @@ export class Consumer<T = unknown> implements AsyncDisposable {
     const log = new ClientLog(this.#options.logger, this.stream, this.group);
     const receiver: Receiver = (sidecar, deliveries, call) => {
       const messages = deliveries.map((delivery) => decode<T>(delivery, call));
-      return this.#handle(sidecar, log, handler, toArgument(messages));
+      // `AsyncLocalStorage.enterWith` changes the current resource, so calls must not share one.
+      const resource = new AsyncResource("rsc.handler");
+      return resource.runInAsyncScope(() => this.#handle(sidecar, log, handler, toArgument(messages)));
     };
     const afterDrain = handleSignals ? stopOnSignals(() => this.stop(), log) : undefined;
     // Otherwise the handler would get the `AsyncLocalStorage` of the first client in the process.

@@ -33,6 +33,7 @@ test("keys run concurrently and each in order, through one child process", async
   const handler = async ({ key, data }: rsc.Message<number>) => {
     assert.ok(!running.has(key));
     assert.equal(storage.getStore(), undefined);
+    storage.enterWith(key);
     if (data === 0) assert.equal(sidecarsOf(process.pid).length, 1);
     peak = Math.max(peak, running.add(key).size);
     if (data < 500) await sleep(5);
