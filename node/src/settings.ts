@@ -19,7 +19,7 @@ export interface RedisSettings {
   passwordFile?: string;
   /** PEM file of trusted CAs. Default: those that Node trusts. */
   caFile?: string;
-  /** PEM files for mutual TLS. */
+  /** PEM files for mutual TLS. They are read again for every new connection. */
   certificateFile?: string;
   keyFile?: string;
   /** Accepts any server certificate, which lets an attacker pose as the server. */

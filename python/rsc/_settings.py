@@ -69,7 +69,7 @@ class RedisSettings:
         username, password, database: Override the URL.
         password_file: A file with the password, read again for every new connection.
         ca_file: PEM file of trusted CAs, read for every new connection. Default: the system roots.
-        certificate_file, key_file: PEM files for mutual TLS.
+        certificate_file, key_file: PEM files for mutual TLS, read again for every new connection.
         server_name: The name to verify in certificates. Default: each server's host.
         tls_insecure: Accepts any server certificate, which lets an attacker pose as the server.
         node_mappings: Maps each announced `host:port` to a reachable one.

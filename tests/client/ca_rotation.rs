@@ -77,18 +77,23 @@ async fn coordinator_connections_use_the_last_valid_ca_file() {
 }
 
 #[tokio::test]
-async fn producer_waits_for_the_new_ca_of_redis() {
+async fn producer_waits_for_the_new_ca_and_client_certificate() {
     let certificates = Certificates::new();
     let port = free_port().to_string();
     let certificate = certificates.path("old.crt");
     let key = certificates.path("server.key");
     let tls = ["--tls-port", &port, "--tls-cert-file", &certificate, "--tls-key-file", &key];
-    let redis = RedisServer::start_with(&[&tls[..], &["--tls-auth-clients", "no"]].concat());
+    let client_ca = certificates.path("old-ca.crt");
+    let redis = RedisServer::start_with(&[&tls[..], &["--tls-ca-cert-file", &client_ca]].concat());
     redis.exec(&["ACL", "SETUSER", "app", "on", ">secret", "~*", "+@all"]);
     let daemon = Daemon::redis(&redis).long_lease().start();
     let _stream = Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
     let mut settings = ConnectionSettings::new(format!("rediss://app:secret@127.0.0.1:{port}"));
     settings.tls.ca_file = Some(certificates.path("trusted.crt").into());
+    let client_certificate = certificates.path("client.crt");
+    fs::copy(&certificate, &client_certificate).unwrap();
+    settings.tls.certificate_file = Some(client_certificate.clone().into());
+    settings.tls.key_file = Some(key.into());
     let builder = Producer::builder().coordinator(daemon.url()).redis(settings).stream("orders");
     let producer = builder.publish_timeout(Duration::from_secs(1)).start().await.unwrap();
     let publishes = async || producer.publish("key", &1).await.is_ok();
@@ -105,4 +110,13 @@ async fn producer_waits_for_the_new_ca_of_redis() {
 
     certificates.trust(&["old", "new"]);
     wait_until("the new CA works", publishes).await;
+
+    certificates.write("client.crt", "");
+    redis.exec(&["CLIENT", "KILL", "USER", "app"]);
+    wait_until("the last valid client certificate works", publishes).await;
+    redis.exec(&["CONFIG", "SET", "tls-ca-cert-file", &certificates.path("new-ca.crt")]);
+    redis.exec(&["CLIENT", "KILL", "USER", "app"]);
+    assert!(!publishes().await);
+    fs::copy(certificates.path("new.crt"), client_certificate).unwrap();
+    wait_until("the new client certificate works", publishes).await;
 }

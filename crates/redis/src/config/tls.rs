@@ -6,8 +6,8 @@ use std::{fmt, io};
 
 use parking_lot::Mutex;
 use redis::RedisError;
-use rustls_pki_types::pem::{self, PemObject};
-use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls_pki_types::pem::PemObject;
+use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
@@ -19,6 +19,7 @@ use tokio_rustls::rustls::{
 
 use crate::config::address::Address;
 use crate::config::ca_file::CaFile;
+use crate::config::client_certificate::ClientCertificate;
 use crate::error::{
     Cause, ErrorDetail, Hint, InvalidValue, RedisClientError, Setting, SettingNameStyle, SettingsError,
     TlsError,
@@ -35,7 +36,8 @@ pub struct TlsSettings {
     /// Trusted CA certificates, which are read again for every new connection. Defaults to those of
     /// the operating system.
     pub ca_file: Option<PathBuf>,
-    /// The client certificate chain, for servers with `tls-auth-clients`.
+    /// The client certificate chain, for servers with `tls-auth-clients`. It is read again for every new
+    /// connection, with its key.
     pub certificate_file: Option<PathBuf>,
     /// The private key of the client certificate.
     pub key_file: Option<PathBuf>,
@@ -71,13 +73,9 @@ impl Tls {
         let config = match (&settings.certificate_file, &settings.key_file) {
             (None, None) => builder.with_no_client_auth(),
             (Some(chain_file), Some(key_file)) => {
-                let invalid_chain = |error: TlsError| invalid(Setting::CertificateFile, error.into());
-                let chain = load_certificates(chain_file).map_err(invalid_chain)?;
-                let key = PrivateKeyDer::from_pem_file(key_file)
-                    .map_err(|error| invalid(Setting::KeyFile, pem_error(key_file, error).into()))?;
-                builder
-                    .with_client_auth_cert(chain, key)
-                    .map_err(|error| invalid_chain(certificate_error(chain_file, error)))?
+                let certificate = ClientCertificate::open(chain_file, key_file)
+                    .map_err(|(setting, error)| invalid(setting, error.into()))?;
+                builder.with_client_cert_resolver(Arc::new(certificate))
             }
             (Some(_), None) => return Err(requires(Setting::CertificateFile, Setting::KeyFile)),
             (None, Some(_)) => return Err(requires(Setting::KeyFile, Setting::CertificateFile)),
@@ -256,27 +254,6 @@ fn load_system_roots() -> RootCertStore {
     roots
 }
 
-fn load_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let certificates: Vec<_> = CertificateDer::pem_file_iter(path)
-        .and_then(Iterator::collect)
-        .map_err(|error| pem_error(path, error))?;
-    if certificates.is_empty() {
-        return Err(TlsError::NoCertificate { path: path.to_owned() });
-    }
-    Ok(certificates)
-}
-
-fn pem_error(path: &Path, error: pem::Error) -> TlsError {
-    match error {
-        pem::Error::Io(error) => TlsError::Read { path: path.to_owned(), error: Arc::new(error) },
-        _ => TlsError::InvalidPem { path: path.to_owned() },
-    }
-}
-
-fn certificate_error(path: &Path, error: rustls::Error) -> TlsError {
-    TlsError::Certificate { path: path.to_owned(), error: Arc::new(error) }
-}
-
 #[cfg(test)]
 mod tests {
     use rustls::{CertificateError, OtherError};
@@ -298,15 +275,6 @@ mod tests {
         assert!(message.contains("CA:TRUE") && !message.contains("CaUsedAsEndEntity"), "{message}");
         let message = describe(CertificateError::Expired);
         assert!(message.contains("invalid peer certificate"), "{message}");
-    }
-
-    #[test]
-    fn keeps_malformed_key_out_of_errors() {
-        let error = PrivateKeyDer::from_pem_slice(b"-----BEGIN PRIVATE KEY----- AAAA\n").unwrap_err();
-        let key_bytes = "65, 65, 65, 65";
-        assert!(error.to_string().contains(key_bytes), "the parser quotes its input: {error}");
-        let error = pem_error(Path::new("key.pem"), error);
-        assert!(!format!("{error} {error:?}").contains(key_bytes), "{error}");
     }
 
     #[test]
