@@ -1,10 +1,14 @@
 //! HTTP client setup and response classification, shared with the `rsc` admin commands.
 
 use std::error::Error as StdError;
+use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 use std::{fmt, io};
 
+use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use reqwest::{ClientBuilder, Response};
+use rsc_redis::dns::{self, LookupError};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use thiserror::Error;
@@ -50,7 +54,31 @@ pub(crate) fn redact(url: &Url) -> String {
 
 /// Disables proxies and redirects, so that credentials go only to the configured URLs.
 pub(crate) fn base_builder() -> ClientBuilder {
-    reqwest::Client::builder().no_proxy().redirect(reqwest::redirect::Policy::none())
+    reqwest::Client::builder().no_proxy().redirect(reqwest::redirect::Policy::none()).dns_resolver(Resolver)
+}
+
+/// While a lookup is slow, a server's last addresses are worth a try however old they are.
+const MAX_ADDRESS_AGE: Duration = Duration::MAX;
+
+struct Resolver;
+
+impl Resolve for Resolver {
+    fn resolve(&self, name: Name) -> Resolving {
+        Box::pin(async move {
+            // reqwest sets the port.
+            let addresses = dns::resolve(name.as_str(), 0, MAX_ADDRESS_AGE).await?;
+            Ok(Box::new(addresses.into_iter()) as Addrs)
+        })
+    }
+}
+
+/// Returns the addresses for `url`. After that, a slow name server no longer makes its requests time out.
+///
+/// # Errors
+/// Fails if the host's name cannot be looked up.
+pub async fn resolve(url: &Url) -> Result<Vec<SocketAddr>, LookupError> {
+    let port = url.port_or_known_default().unwrap_or_default();
+    dns::resolve(url.host_str().unwrap_or_default(), port, MAX_ADDRESS_AGE).await
 }
 
 pub(crate) fn uses_tls(urls: &[Url]) -> bool {
@@ -175,13 +203,17 @@ pub async fn decode<T: DeserializeOwned>(response: Response) -> Result<Decoded<T
 pub struct TransportError {
     error: Arc<reqwest::Error>,
     is_plaintext: bool,
+    /// Set if the request has timed out before its host had an address.
+    slow_lookup: Option<Arc<LookupError>>,
 }
 
 impl From<reqwest::Error> for TransportError {
     fn from(error: reqwest::Error) -> Self {
         let is_plaintext = error.url().is_some_and(|url| url.scheme() == "http");
+        let host = error.url().and_then(Url::domain);
+        let slow_lookup = host.filter(|_| error.is_timeout()).and_then(dns::explain_timeout).map(Arc::new);
         // The URL may contain secrets, which `Debug` would print.
-        TransportError { error: Arc::new(error.without_url()), is_plaintext }
+        TransportError { error: Arc::new(error.without_url()), is_plaintext, slow_lookup }
     }
 }
 
@@ -228,6 +260,9 @@ impl TransportError {
 
 impl fmt::Display for TransportError {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(error) = &self.slow_lookup {
+            return write!(formatter, "{error}");
+        }
         if self.error.is_timeout() {
             return formatter.write_str("request timed out");
         }

@@ -4,13 +4,14 @@
 //! The client routes by key and reconnects automatically. It never resends a command that may have
 //! run, and classifies every failure as a [`CommandError`].
 //!
-//! Each module imports only from those before it: `error`, `values`, `config`, `connection`,
+//! Each module imports only from those before it: `dns`, `error`, `values`, `config`, `connection`,
 //! `topology`, `client`, `deployment`.
 
 mod client;
 mod config;
 mod connection;
 mod deployment;
+pub mod dns;
 mod error;
 mod topology;
 mod values;

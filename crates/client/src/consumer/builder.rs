@@ -600,6 +600,8 @@ impl ConsumerBuilder {
         let redis = Redis::new(&connections.redis, self.options.core.command_timeout)?;
         defaults::check(&coordinator, &redis).await?;
         let runtime = IoRuntime::start("rsc-consumer")?;
+        // This only starts the lookups, so that they run beside those for Redis.
+        coordinator.resolve().now_or_never();
         let is_connected = self.connect(&redis, &group).await?;
         let use_xackdel = (self.options.ack_mode != AckMode::Xack).into();
         self.options.core.consumer_group.clone_from(&self.group);

@@ -216,7 +216,8 @@ impl ProducerBuilder {
         let (redis, connections) = self.share_connections(&settings)?;
         defaults::check(&coordinator, &redis).await?;
         let routing = ProducerSettings { seed: rand::random(), ..self.routing };
-        let connected = match redis.connect().await {
+        let (connected, ()) = tokio::join!(redis.connect(), coordinator.resolve());
+        let connected = match connected {
             Err(error @ RedisClientError::Misconfigured(_)) => return Err(error.into()),
             connected => connected,
         };

@@ -45,6 +45,7 @@ impl ProducerFactory {
     /// # Errors
     /// Fails if the stream does not exist, is forbidden, or no coordinator answers.
     pub async fn look_up(&self, stream: &str) -> Result<(), RequestError> {
+        self.coordinator.resolve().await;
         self.coordinator.for_stream(stream).routing(None, LOOKUP_TIMEOUT).await.map(drop)
     }
 

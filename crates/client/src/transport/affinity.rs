@@ -45,6 +45,10 @@ impl Affinity {
         self.state.lock().current
     }
 
+    pub(super) fn urls(&self) -> &[Url] {
+        &self.urls
+    }
+
     pub(super) fn url(&self, instance: usize) -> &Url {
         &self.urls[instance]
     }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
+use futures_util::future::select_ok;
 use reqwest::header::{ETAG, IF_NONE_MATCH, RETRY_AFTER};
 use reqwest::{ClientBuilder, RequestBuilder, Response, StatusCode};
 use rsc_protocol::auth::LoginRequest;
@@ -147,6 +148,12 @@ impl CoordinatorClient {
     /// Returns a client for another stream, which shares this one's connections and token.
     pub(crate) fn for_stream(&self, stream: &str) -> Self {
         CoordinatorClient { stream: stream.to_owned(), ..self.clone() }
+    }
+
+    /// Looks up the instances, and waits for the first address. That can take longer than a request may.
+    pub(crate) async fn resolve(&self) {
+        // The requests report a failure.
+        let _ = select_ok(self.affinity.urls().iter().map(|url| http::resolve(url).boxed())).await;
     }
 
     pub(crate) async fn heartbeat(

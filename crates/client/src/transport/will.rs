@@ -16,7 +16,7 @@ use reqwest::{Body, Request, RequestBuilder, Response, StatusCode};
 use rsc_protocol::will::WillRequest;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
-use url::{Host, Position, Url};
+use url::{Position, Url};
 
 use super::coordinator::CoordinatorSettings;
 use super::will_socket::{ResetGuard, ShareSocket, WillSocket};
@@ -80,20 +80,16 @@ impl WillConnector {
     pub(crate) async fn open(&self, request: RequestBuilder, secret: &str) -> Result<OpenWill, WillError> {
         let mut request = request.build().map_err(|error| WillError::failed(error.without_url()))?;
         let url = request.url().clone();
-        let host = match url.host() {
-            // Without the brackets that it has in a URL.
-            Some(Host::Ipv6(address)) => address.to_string(),
-            _ => url.host_str().unwrap_or_default().to_owned(),
-        };
-        let port = url.port_or_known_default().unwrap_or_default();
-        let socket = connect(&host, port, self.share.as_deref()).await?;
+        let socket = connect(&url, self.share.as_deref()).await?;
         let guard = socket.guard();
         let will = WillRequest::new(secret.to_owned(), socket.segment_size().map_err(WillError::failed)?);
         request.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
         *request.body_mut() = Some(serde_json::to_vec(&will).map_err(WillError::failed)?.into());
         #[cfg(feature = "https")]
         if let Some(tls) = self.tls.as_ref().filter(|_| url.scheme() == "https") {
-            let name = host.try_into().map_err(WillError::failed)?;
+            // In a URL, an IPv6 address has brackets.
+            let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
+            let name = host.to_owned().try_into().map_err(WillError::failed)?;
             let stream = tls.connect(name, socket).await.map_err(WillError::failed)?;
             return send(stream, guard, request).await;
         }
@@ -123,9 +119,9 @@ impl OpenWill {
 }
 
 /// Tries each of the host's addresses in turn.
-async fn connect(host: &str, port: u16, share: Option<&ShareSocket>) -> Result<WillSocket, WillError> {
+async fn connect(url: &Url, share: Option<&ShareSocket>) -> Result<WillSocket, WillError> {
     let mut last_error = io::Error::from(io::ErrorKind::AddrNotAvailable);
-    for address in tokio::net::lookup_host((host, port)).await.map_err(WillError::failed)? {
+    for address in http::resolve(url).await.map_err(WillError::failed)? {
         match timeout(CONNECT_TIMEOUT, WillSocket::connect(address, share)).await {
             Ok(Ok(socket)) => return Ok(socket),
             Ok(Err(error)) => last_error = error,

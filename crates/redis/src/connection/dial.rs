@@ -22,6 +22,7 @@ use crate::connection::claim::Claim;
 use crate::connection::probe;
 use crate::connection::probe::{CachedProbe, ProbeResult};
 use crate::connection::socket::{self, FirstLine, LastRead, Monitored};
+use crate::dns;
 use crate::error::{Cause, ErrorDetail, Hint, RedisClientError, ServerError, Setting, SettingNameStyle};
 use crate::values::text;
 
@@ -286,8 +287,10 @@ impl Dialer {
 
     async fn socket(&self, address: &Address) -> Result<TcpStream, RedisClientError> {
         let endpoint = Endpoint::Tcp(address.clone());
-        let resolved = socket::resolve(address).await;
-        let addresses = resolved.map_err(|error| self.connect_error(error.into(), &endpoint))?;
+        // An old answer could lead to a server that has been replaced, but still accepts writes.
+        let resolved = dns::resolve(&address.host, address.port, dns::LOOKUP_TIMEOUT).await;
+        let addresses =
+            resolved.map_err(|error| ErrorDetail::at(address, Cause::Lookup(error)).unavailable())?;
         self.step(&endpoint, socket::connect(&addresses, self.connect_timeout)).await
     }
 

@@ -28,6 +28,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use super::dial::{Dialer, Driver, Established};
 use super::socket::LastRead;
 use crate::config::address::{Address, Endpoint};
+use crate::dns;
 use crate::error::{Cause, CommandError, ErrorDetail, Hint, RedisClientError, ServerError, SettingNameStyle};
 
 /// Commands with less time left are not sent: their timeout would close a shared connection.
@@ -322,11 +323,7 @@ impl Connection {
         let send_deadline = deadlines.send_deadline().ok_or_else(too_late)?;
         let active = match timeout_at(send_deadline, self.active()).await {
             Ok(active) => active.map_err(CommandError::NotSent)?,
-            Err(_) => {
-                return Err(CommandError::NotSent(
-                    self.dialer.timed_out(&self.target, Cause::CommandTimeout),
-                ));
-            }
+            Err(_) => return Err(CommandError::NotSent(self.timed_out())),
         };
         deadlines.send_deadline().ok_or_else(too_late)?;
         let remaining = deadlines.deadline.saturating_duration_since(Instant::now());
@@ -473,6 +470,16 @@ impl Connection {
             tracing::debug!(address = %active.endpoint, "discarding redis connection");
             inner.state = State::Unconnected;
         }
+    }
+
+    /// Returns the error for a request whose time has run out while the connection was being opened.
+    fn timed_out(&self) -> RedisClientError {
+        if let Target::Server(Endpoint::Tcp(address)) = &self.target
+            && let Some(error) = dns::explain_timeout(&address.host)
+        {
+            return self.unavailable(Cause::Lookup(error));
+        }
+        self.dialer.timed_out(&self.target, Cause::CommandTimeout)
     }
 
     fn unavailable(&self, cause: Cause) -> RedisClientError {

@@ -11,13 +11,9 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use parking_lot::Mutex;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::{TcpStream, lookup_host};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::net::TcpStream;
+use tokio::time::{Instant, sleep};
 
-use crate::config::address::Address;
-
-/// Resolvers retry a lost query after 5 s, so a lookup may take longer than the connect timeout.
-const LOOKUP_TIMEOUT: Duration = Duration::from_secs(15);
 /// The head start of each address over the next one (RFC 8305, section 5).
 const HEAD_START: Duration = Duration::from_millis(250);
 /// Shorter than the idle timeout of common NAT gateways and load balancers.
@@ -26,13 +22,6 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 const KEEPALIVE_PROBES: u32 = 3;
 /// Enough for the error with which a server refuses a connection.
 const MAX_FIRST_LINE_BYTES: usize = 128;
-
-/// Looks up the host's current addresses.
-pub(crate) async fn resolve(address: &Address) -> io::Result<Vec<SocketAddr>> {
-    let lookup = timeout(LOOKUP_TIMEOUT, lookup_host((address.host.as_str(), address.port))).await;
-    let found = lookup.map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "the DNS lookup timed out"))?;
-    Ok(found?.collect())
-}
 
 /// Connects to the first address that accepts. The caller must apply `time_limit`.
 ///
@@ -148,6 +137,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Monitored<S> {
 #[cfg(test)]
 mod real_time {
     use tokio::net::{TcpListener, TcpSocket};
+    use tokio::time::timeout;
 
     use super::*;
 

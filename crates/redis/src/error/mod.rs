@@ -17,6 +17,7 @@ use thiserror::Error;
 pub use self::hint::{Hint, Setting, SettingNameStyle};
 pub use self::server::{KeyHint, ServerError, WrongTypeError};
 pub use self::settings::{InvalidValue, PasswordFileError, SettingsError, TlsError, UrlError};
+use crate::dns::LookupError;
 
 /// A failed Redis operation.
 #[derive(Clone, Debug, Error)]
@@ -194,6 +195,8 @@ impl fmt::Display for ErrorDetail {
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum Cause {
+    #[error("cannot connect: {0}")]
+    Lookup(LookupError),
     #[error("cannot connect: {0}")]
     Connect(RedisError),
     #[error("cannot connect: the server closed the connection: {0}")]

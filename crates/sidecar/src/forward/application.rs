@@ -38,6 +38,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_millis(250);
 /// The HTTP server that handles the messages of one or more streams.
 pub(super) struct Application {
     client: reqwest::Client,
+    /// Any URL of the server.
+    url: Url,
     /// The host and port. Unlike a URL, they are safe to log.
     address: String,
     secret: Option<Secret>,
@@ -67,6 +69,7 @@ impl Application {
             client: http_client(url, |builder| {
                 builder.connect_timeout(CONNECT_TIMEOUT).pool_idle_timeout(IDLE_TIMEOUT)
             })?,
+            url: url.clone(),
             address: format!("{}:{}", url.host_str().unwrap_or_default(), url.port().unwrap_or(80)),
             secret,
             health,
@@ -241,7 +244,8 @@ impl Application {
 
     /// Opens a connection and closes it. Keeping it open would block a single-threaded server.
     async fn probe(&self) -> io::Result<()> {
-        timeout(CONNECT_TIMEOUT, TcpStream::connect(&self.address)).await??;
+        let addresses = rsc_client::http::resolve(&self.url).await.map_err(io::Error::other)?;
+        timeout(CONNECT_TIMEOUT, TcpStream::connect(addresses.as_slice())).await??;
         Ok(())
     }
 }

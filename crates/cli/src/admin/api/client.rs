@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use percent_encoding::percent_decode_str;
 use reqwest::{Method, RequestBuilder, StatusCode};
-use rsc_client::http::{Decoded, Probe, TransportError, client_builder, decode, parse_base_url};
+use rsc_client::http::{Decoded, Probe, TransportError, client_builder, decode, parse_base_url, resolve};
 use rsc_process::connection::CoordinatorArguments;
 use rsc_protocol::ErrorCode;
 use rsc_protocol::auth::{LoginRequest, LoginResponse, SessionResponse};
@@ -276,6 +276,10 @@ impl Coordinator {
 
     /// Sends a request whose response is one JSON document.
     async fn call<T: DeserializeOwned>(&self, request: RequestBuilder) -> Result<ResponseBody<T>, Failure> {
+        // A lookup can take longer than the request may.
+        resolve(&self.url)
+            .await
+            .map_err(|error| Failure::Unavailable(format!("{}: {error}", self.address())))?;
         let response = request.send().await.map_err(|error| self.transport_failure(error))?;
         let status = response.status();
         match decode(response).await.map_err(|error| self.transport_failure(error))? {
