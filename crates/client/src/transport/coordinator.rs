@@ -21,7 +21,7 @@ use super::affinity::Affinity;
 use super::defaults;
 use super::tokens::{self, Renewal, Token, TokenCache};
 use crate::credentials::{Credentials, Kind};
-use crate::error::{RequestError, StartError, TokenError, create_command};
+use crate::error::{RequestError, StartError, create_command};
 use crate::http::{self, Decoded, ErrorResponse, NoSuccess, Probe};
 
 /// The pause before a [`GroupRequest`] goes to an instance that has already failed it.
@@ -408,10 +408,7 @@ impl CoordinatorClient {
             match self.credentials.0.clone() {
                 Kind::Login(request) => self.log_in(&request, previous.as_deref(), timeout).await,
                 Kind::Provider(provider) => Ok(tokens::call_provider(provider).await?),
-                Kind::File(path) => {
-                    let read = tokio::task::spawn_blocking(move || tokens::read_file(&path)).await;
-                    Ok(read.unwrap_or_else(|error| Err(TokenError::Provider(Arc::new(error))))?)
-                }
+                Kind::File(path) => Ok(tokens::read_file_on_thread(path).await?),
                 Kind::Anonymous | Kind::Bearer(_) | Kind::Basic(_) => {
                     Ok(Token { value: None, lifetime: None })
                 }

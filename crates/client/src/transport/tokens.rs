@@ -1,13 +1,15 @@
 //! Caches a bearer token and renews it in the background.
 
 use std::io;
-use std::path::Path;
+use std::panic::AssertUnwindSafe;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Shared};
 use parking_lot::Mutex;
+use tokio::sync::oneshot;
 
 use crate::clock::Clock;
 use crate::credentials::Provider;
@@ -92,7 +94,10 @@ impl TokenCache {
 
     async fn store(self, renewal: Renewal) {
         let started = self.clock.now();
-        let result = renewal.await;
+        // Otherwise the renewal would count as running forever.
+        let result = AssertUnwindSafe(renewal).catch_unwind().await.unwrap_or_else(|_| {
+            Err(TokenError::Provider(Arc::new(io::Error::other("the renewal has panicked"))).into())
+        });
         let mut state = self.state.lock();
         let delay =
             if result.as_ref().is_err_and(RequestError::is_fatal) { REJECTED_INTERVAL } else { MIN_INTERVAL };
@@ -130,6 +135,16 @@ fn parse(text: &str) -> Result<Token, TokenError> {
 pub(super) fn read_file(path: &Path) -> Result<Token, TokenError> {
     let failed = |cause: io::Error| TokenError::File { path: path.to_owned(), cause: Arc::new(cause) };
     parse(&std::fs::read_to_string(path).map_err(failed)?)
+}
+
+/// Reads a token file without `spawn_blocking`, which panics if the process cannot start a thread.
+pub(super) async fn read_file_on_thread(path: PathBuf) -> Result<Token, TokenError> {
+    let failed = |cause: io::Error| TokenError::File { path: path.clone(), cause: Arc::new(cause) };
+    let (sender, token) = oneshot::channel();
+    let file = path.clone();
+    let read = move || drop(sender.send(read_file(&file)));
+    std::thread::Builder::new().name("rsc-token".to_owned()).spawn(read).map_err(failed)?;
+    token.await.map_err(|error| failed(io::Error::other(error)))?
 }
 
 pub(super) async fn call_provider(provider: Provider) -> Result<Token, TokenError> {

@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::fs::{self, File};
-use std::io::{self, Read};
+use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -40,7 +40,7 @@ pub(crate) struct Login {
 
 impl Login {
     /// Returns the settings for redis-rs, with the current content of the password file.
-    pub(crate) async fn current(&self) -> Result<RedisConnectionInfo, PasswordFileError> {
+    pub(crate) fn current(&self) -> Result<RedisConnectionInfo, PasswordFileError> {
         // Skip `CLIENT SETINFO` (Redis 7.2), which would need another ACL permission.
         let mut info = RedisConnectionInfo::default().set_skip_set_lib_name().set_db(self.database);
         if let Some(username) = &self.username {
@@ -49,18 +49,14 @@ impl Login {
         Ok(match &self.password {
             None => info,
             Some(Password::Fixed(password)) => info.set_password(password),
-            Some(Password::File(path)) => {
-                let owned = path.clone();
-                let read = tokio::task::spawn_blocking(move || read_password(&owned)).await;
-                info.set_password(read.map_err(|error| read_error(path, error.into()))??)
-            }
+            Some(Password::File(path)) => info.set_password(read_password(path)?),
         })
     }
 }
 
 /// Returns the content of a password file without its final line break.
 pub(crate) fn read_password(path: &Path) -> Result<String, PasswordFileError> {
-    let failed = |error| read_error(path, error);
+    let failed = |error| PasswordFileError::Read { path: path.to_owned(), error: Arc::new(error) };
     // A pipe can be read only once, and opening it can block forever.
     if !fs::metadata(path).map_err(failed)?.is_file() {
         return Err(PasswordFileError::NotAFile { path: path.to_owned() });
@@ -73,8 +69,4 @@ pub(crate) fn read_password(path: &Path) -> Result<String, PasswordFileError> {
         return Err(PasswordFileError::Length { path: path.to_owned() });
     }
     Ok(password.to_owned())
-}
-
-fn read_error(path: &Path, error: io::Error) -> PasswordFileError {
-    PasswordFileError::Read { path: path.to_owned(), error: Arc::new(error) }
 }

@@ -304,8 +304,10 @@ impl Dialer {
         S: Unpin + AsyncRead + AsyncWrite + Send + 'static,
     {
         // The file may be unreadable only while it is being replaced.
-        let login = self.within_timeout(endpoint, self.login.current()).await?;
-        let login = login.map_err(|error| ErrorDetail::new(Cause::PasswordFile(error)).unavailable())?;
+        let login = self
+            .login
+            .current()
+            .map_err(|error| ErrorDetail::new(Cause::PasswordFile(error)).unavailable())?;
         // Each step of connecting and each request has its own time limit.
         let config = AsyncConnectionConfig::new()
             .set_response_timeout(None)

@@ -4,10 +4,12 @@
 //! their own connections.
 
 use std::cell::RefCell;
+use std::io;
+use std::panic::catch_unwind;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use tokio::runtime::{Handle, Runtime};
+use tokio::runtime::{Builder, Handle, Runtime};
 
 use crate::error::SettingsError;
 
@@ -28,11 +30,13 @@ impl IoRuntime {
     /// # Errors
     /// Fails if the thread cannot be started.
     pub fn start(thread_name: &str) -> Result<Self, SettingsError> {
-        let runtime = tokio::runtime::Builder::new_multi_thread()
-            .worker_threads(1)
-            .thread_name(thread_name)
-            .enable_all()
-            .build()
+        let build =
+            || Builder::new_multi_thread().worker_threads(1).thread_name(thread_name).enable_all().build();
+        // tokio panics if it cannot start the thread.
+        let runtime = catch_unwind(build)
+            .unwrap_or_else(|_| {
+                Err(io::Error::other("the process has reached its limit on threads or memory"))
+            })
             .map_err(|error| SettingsError::Thread(Arc::new(error)))?;
         Ok(IoRuntime { handle: runtime.handle().clone(), runtime: Some(runtime) })
     }
