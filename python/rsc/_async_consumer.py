@@ -272,8 +272,8 @@ class AsyncConsumer(BaseConsumer[Result]):
                     batches = operation.result()
                 else:
                     batches = await _bridge.result_async(operation)
-            except Error:
-                # `run` reports why the consumer has stopped.
+            except Error as error:
+                self._on_worker_ended(native, error)
                 worker.has_stopped = True
                 return
             for batch in batches:

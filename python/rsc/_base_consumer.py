@@ -15,7 +15,7 @@ from ._client import Client
 from ._message import Delivery, Shard, caller, describe, fail, is_crash, pulled
 from ._settings import Credentials, RedisSettings, Urls, connection
 from ._tracing import GroupName
-from .errors import ClosedError, ConfigError, Declined
+from .errors import ClosedError, ConfigError, Declined, ForkError
 
 R = TypeVar("R")
 
@@ -318,6 +318,12 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
                     observer(self._group_name, error)
         finally:
             fail(batch, error)
+
+    def _on_worker_ended(self, native: _native.Consumer, error: BaseException) -> None:
+        """Makes `run` fail, unless the worker has ended because the consumer is not running."""
+        if not isinstance(error, ClosedError | ForkError) and not native.has_failed():
+            self._fatal = self._fatal or error
+            self.stop()
 
     def _overdue_batches(self) -> list[_native.Batch]:
         return [batch for batch in self._replaced if not batch.is_settled()]

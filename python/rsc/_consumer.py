@@ -16,7 +16,7 @@ from ._checks import Duration
 from ._message import Delivery, Message, caller, received
 from ._signals import stop_on_signals
 from ._tracing import GroupName
-from .errors import ClosedError, Error, ForkError
+from .errors import ClosedError, ForkError
 
 
 @dataclass(slots=True)
@@ -66,6 +66,7 @@ class Consumer(BaseConsumer[None]):
 
         Raises:
             RejectedError: The coordinator permanently rejected the consumer.
+            Error: A background task of the consumer has failed.
         """
         return self._run(handler, self._plan_calls(None, per_key=False), handle_signals)
 
@@ -165,10 +166,16 @@ class Consumer(BaseConsumer[None]):
         self._check_callable("handler", handler)
         check.instance("handle_signals", signals, bool)
 
+        def work(worker: _Worker) -> None:
+            try:
+                self._work(worker, native, handler, plan)
+            except BaseException as error:
+                self._on_worker_ended(native, error)
+
         def start_worker(index: int) -> _Worker:
             worker = _Worker()
             name = f"rsc-handler-{index}"
-            worker.thread = _bridge.spawn(name, self._work, worker, native, handler, plan)
+            worker.thread = _bridge.spawn(name, work, worker)
             return worker
 
         def replace_worker(index: int, batch: _native.Batch) -> None:
@@ -209,11 +216,10 @@ class Consumer(BaseConsumer[None]):
         handler: Callable[[Any], object],
         plan: CallPlan,
     ) -> None:
-        """Ends when the consumer stops, or after a handler for which the worker was replaced."""
+        """Raises when the consumer stops, and returns once the worker has been replaced."""
         base.current.set(native)
         limit = plan.batch_limit
-        # `run` reports why the consumer has stopped.
-        with contextlib.suppress(Error), _django.closing_connections():
+        with _django.closing_connections():
             while True:
                 operation = native.receive_for_handler(limit or 1, plan.concurrency, plan.per_key)
                 for batch in _bridge.result(operation):

@@ -80,8 +80,12 @@ impl From<RequestError> for Failure {
 
 impl From<MemberRejected> for Failure {
     fn from(error: MemberRejected) -> Self {
-        let is_credentials = matches!(error, MemberRejected::Credentials { .. });
-        Failure::new(if is_credentials { "AuthenticationError" } else { "RejectedError" }, error)
+        let class = match error {
+            MemberRejected::Credentials { .. } => "AuthenticationError",
+            MemberRejected::TaskFailed { .. } => "Error",
+            _ => "RejectedError",
+        };
+        Failure::new(class, error)
     }
 }
 

@@ -2,6 +2,7 @@
 
 mod connections;
 mod exactly_once;
+mod failed_tasks;
 mod failover;
 mod fairness;
 mod full_redis;

@@ -468,7 +468,8 @@ impl ConsumerBuilder {
         let handler = boxed_handler(handler);
         let Receiver(consumer) = self.for_single_messages().subscribe().await?;
         for _ in 0..consumer.member().context.options.core.concurrency {
-            tokio::spawn(worker::run(Arc::clone(&consumer.member().driver), Arc::clone(&handler)));
+            let work = worker::run(Arc::clone(&consumer.member().driver), Arc::clone(&handler));
+            tokio::spawn(consumer.member().supervise("worker", work));
         }
         Ok(consumer)
     }
@@ -495,11 +496,8 @@ impl ConsumerBuilder {
         let handler = boxed_handler(handler);
         let Receiver(consumer) = self.subscribe().await?;
         for _ in 0..consumer.member().context.options.core.concurrency {
-            tokio::spawn(worker::run_batches(
-                Arc::clone(&consumer.member().driver),
-                max,
-                Arc::clone(&handler),
-            ));
+            let work = worker::run_batches(Arc::clone(&consumer.member().driver), max, Arc::clone(&handler));
+            tokio::spawn(consumer.member().supervise("worker", work));
         }
         Ok(consumer)
     }
@@ -560,7 +558,7 @@ impl ConsumerBuilder {
         let builder = if is_per_key { self.for_batches_per_key(max.get()) } else { self };
         let Receiver(consumer) = builder.subscribe().await?;
         for _ in 0..consumer.member().context.options.core.concurrency {
-            worker::spawn_unstoppable(Arc::clone(&consumer.member().driver), max.get(), Arc::clone(&handler));
+            worker::spawn_unstoppable(Arc::clone(consumer.member()), max.get(), Arc::clone(&handler));
         }
         Ok(consumer)
     }

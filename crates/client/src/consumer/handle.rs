@@ -130,7 +130,7 @@ pub struct StopReport {
     pub unconfirmed: bool,
 }
 
-/// The coordinator permanently rejected the consumer.
+/// Why a consumer has ended although the application did not stop it.
 #[derive(Clone, Debug, Error)]
 #[non_exhaustive]
 pub enum MemberRejected {
@@ -159,6 +159,14 @@ pub enum MemberRejected {
         member_id: String,
         /// How the two differ.
         cause: OtherDeployment,
+    },
+    /// A background task has panicked, or its runtime has ended.
+    #[error("consumer {member_id} stopped: its {task} task has panicked or was cancelled")]
+    TaskFailed {
+        /// The consumer's ID.
+        member_id: String,
+        /// The task's name, such as `heartbeat`.
+        task: &'static str,
     },
 }
 
@@ -275,13 +283,17 @@ impl Consumer {
         let mut task = JoinSet::new();
         let inner = Arc::clone(&self.0);
         task.spawn_on(async move { inner.shut_down().await }, &self.member().context.background);
-        task.join_next().await.and_then(Result::ok).unwrap_or_else(|| self.0.report())
+        task.join_next().await.and_then(Result::ok).unwrap_or_else(|| {
+            self.member().fail("shutdown");
+            StopReport { unconfirmed: true, ..self.0.report() }
+        })
     }
 
     /// Waits until the consumer has terminated, normally because of [`stop`](Self::stop).
     ///
     /// # Errors
-    /// Fails if the coordinator has permanently rejected the consumer, or uses another Redis.
+    /// Fails if the coordinator has permanently rejected the consumer or uses another Redis, or if a
+    /// background task has failed.
     pub async fn terminated(&self) -> Result<(), MemberRejected> {
         let member = self.member();
         let member_id = self.member_id().to_owned();
@@ -294,6 +306,13 @@ impl Consumer {
                 Err(MemberRejected::OtherDeployment { member_id, cause })
             }
             Some(cause) => Err(MemberRejected::Credentials { member_id, cause }),
+            None => self.check_tasks(),
+        }
+    }
+
+    fn check_tasks(&self) -> Result<(), MemberRejected> {
+        match self.member().failed_task() {
+            Some(task) => Err(MemberRejected::TaskFailed { member_id: self.member_id().to_owned(), task }),
             None => Ok(()),
         }
     }
@@ -307,7 +326,7 @@ impl Consumer {
     /// Runs until the process receives SIGTERM or SIGINT, then stops.
     ///
     /// # Errors
-    /// Fails if the coordinator permanently rejects the consumer.
+    /// See [`terminated`](Self::terminated).
     pub async fn run_until_signal(&self) -> Result<StopReport, MemberRejected> {
         let result = tokio::select! {
             () = shutdown_signal() => {
@@ -317,7 +336,7 @@ impl Consumer {
             result = self.terminated() => result,
         };
         let report = self.stop().await;
-        result.map(|()| report)
+        result.and(self.check_tasks()).map(|()| report)
     }
 }
 
@@ -363,8 +382,9 @@ impl Inner {
         };
         let unconfirmed = tokio::select! {
             _ = self.member.terminated() => {
-                // A member with rejected credentials could not tell the coordinator that it has left.
-                matches!(self.member.status.lock().fatal_error, Some(RequestError::Unauthorized { .. }))
+                // After a failed task or rejected credentials, the coordinator was not told.
+                self.member.failed_task().is_some()
+                    || matches!(self.member.status.lock().fatal_error, Some(RequestError::Unauthorized { .. }))
             }
             () = deadline => true,
         };

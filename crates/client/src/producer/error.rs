@@ -120,6 +120,9 @@ pub enum PublishError {
         /// The error of the earlier message.
         cause: Box<PublishError>,
     },
+    /// The producer's background task has panicked.
+    #[error("message not published: the producer's background task has panicked; start a new producer")]
+    TaskFailed,
     /// The producer is closed.
     #[error("message not published: the producer is closed")]
     Closed,
@@ -154,6 +157,7 @@ impl PublishError {
             | PublishError::InvalidData { .. }
             | PublishError::NoFields
             | PublishError::ReservedField { .. }
+            | PublishError::TaskFailed
             | PublishError::Closed => false,
         }
     }
@@ -192,7 +196,7 @@ impl PublishError {
             PublishError::Unavailable { .. } => "unavailable",
             PublishError::Indeterminate { .. } => "unknown",
             PublishError::EarlierFailed { .. } => "earlier_failed",
-            PublishError::Closed => "closed",
+            PublishError::TaskFailed | PublishError::Closed => "closed",
         }
     }
 }

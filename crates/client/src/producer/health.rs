@@ -27,7 +27,7 @@ pub struct Health {
     pub has_used_stream: bool,
     /// Why the stream has not been found, until it is.
     pub(super) stream_error: Option<RedisClientError>,
-    /// Whether [`close`](super::Producer::close) was called.
+    /// Whether [`close`](super::Producer::close) was called, or the background task has panicked.
     pub is_closed: bool,
 }
 

@@ -32,7 +32,7 @@ pub(super) async fn publish(shared: &Shared, messages: Vec<Message>) -> Vec<Outc
     let (reply, outcomes) = oneshot::channel();
     let call = Call { messages: Arc::new(messages), reply };
     let outcomes = if shared.inbox.send(Input::Publish(call)).is_err() {
-        vec![Err(PublishError::Closed); count]
+        vec![Err(shared.closed_error()); count]
     } else if let Ok(Ok(outcomes)) = timeout_at(started + shared.max_call_time + SENDER_GRACE, outcomes).await
     {
         outcomes

@@ -1,9 +1,11 @@
 //! Requests routing on a dedicated thread, so that neither a blocked application runtime nor a slow
 //! credentials provider stops publishing.
 
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use rsc_protocol::routing::{ProducerRouting, SHARD_HASH};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -36,8 +38,11 @@ pub(super) fn start(
             let serve = async {
                 while fetches.changed().await.is_ok() {
                     let fetch = fetches.borrow_and_update().clone();
-                    let (event, error) = fetch_routing(&coordinator, fetch, request_timeout).await;
-                    let _ = shared.inbox.send(Input::Response(event, error));
+                    let fetching = AssertUnwindSafe(fetch_routing(&coordinator, fetch, request_timeout));
+                    // After a panic, the request times out and is repeated.
+                    if let Ok((event, error)) = fetching.catch_unwind().await {
+                        let _ = shared.inbox.send(Input::Response(event, error));
+                    }
                 }
             };
             tokio::select! {

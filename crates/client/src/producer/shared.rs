@@ -185,6 +185,11 @@ impl Shared {
         let _ = self.inbox.send(Input::Close);
     }
 
+    /// Returns the error for a message that the sender task no longer accepts.
+    pub(super) fn closed_error(&self) -> PublishError {
+        if self.state.lock().is_closed { PublishError::Closed } else { PublishError::TaskFailed }
+    }
+
     /// Waits for the refresh thread, which outlives the sender task.
     pub(super) async fn closed(&self) {
         self.until(|state, _| state.thread_ended.then_some(())).await;
@@ -211,7 +216,7 @@ impl Shared {
             replication_error: self.replication.error(now),
             has_used_stream: stream_error.is_none(),
             stream_error,
-            is_closed: state.is_closed,
+            is_closed: state.is_closed || state.thread_ended,
         }
     }
 

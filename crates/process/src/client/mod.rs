@@ -42,7 +42,7 @@ pub fn block_on_runtime(
     command: impl Future<Output = anyhow::Result<ExitCode>>,
 ) -> anyhow::Result<ExitCode> {
     init_logging(log_format, log_filter)?;
-    panic::install_hook();
+    panic::install_exiting_hook();
     open_files::raise_limit();
     let runtime = builder.enable_all().build().context("failed to start the runtime")?;
     let result = runtime.block_on(command);

@@ -204,6 +204,7 @@ impl From<MemberRejected> for Failure {
     fn from(error: MemberRejected) -> Self {
         match error {
             MemberRejected::Credentials { .. } => Failure::new("AuthenticationError", error),
+            MemberRejected::TaskFailed { .. } => Failure::new("SidecarError", error),
             _ => Failure::new("RejectedError", error),
         }
     }

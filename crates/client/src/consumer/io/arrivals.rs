@@ -7,9 +7,11 @@
 
 use std::collections::HashMap;
 use std::mem::discriminant;
+use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use parking_lot::Mutex;
 use rsc_consumer_core::WaitEnd;
 use rsc_protocol::monitoring::EntryId;
@@ -167,7 +169,15 @@ impl Drop for WatcherTask {
 }
 
 impl Watcher {
+    /// Starts again after a panic, because the readers of watched shards would wait forever.
     async fn run(self: Arc<Self>) {
+        while AssertUnwindSafe(self.watch()).catch_unwind().await.is_err() {
+            self.interrupt_all();
+            sleep(RETRY_DELAY).await;
+        }
+    }
+
+    async fn watch(&self) {
         let mut reservation = self.limits.reservation(&self.key);
         let mut last_kind = None;
         let mut last_arrival = Instant::now();

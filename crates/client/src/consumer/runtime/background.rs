@@ -70,7 +70,7 @@ pub(super) async fn run(member: Arc<Member>, mut jobs: UnboundedReceiver<Job>) {
             Some(job) = jobs.recv() => background.start(job),
             Some(ended) = background.tasks.join_next() => match ended {
                 Ok(Some(request)) => drop(background.requests.remove(&request)),
-                Err(error) if error.is_panic() => background.start(Job::AbortMember),
+                Err(error) if error.is_panic() => background.member.fail("request"),
                 Ok(None) | Err(_) => {}
             },
             () = &mut background.timer, if background.is_timer_set => {
@@ -92,12 +92,7 @@ impl Background {
             }
             Job::Tick => member.driver.handle(Event::Tick),
             Job::ConfirmCancellation(call) => member.driver.handle(Event::CancellationDelivered(call)),
-            Job::AbortMember if member.is_terminated() => {}
-            // If the member kept sending heartbeats, it could own a shard that it never reads.
-            Job::AbortMember => {
-                log!(error, member.context.group, consumer = member.id(), "consumer panicked; aborting it");
-                member.abort();
-            }
+            Job::AbortMember => member.fail("core"),
             Job::Send(id, request, shard) => {
                 let driver = Arc::clone(&member.driver);
                 let arrivals = self.watched.get(&id.session).map(|watched| Arc::clone(&watched.arrivals));

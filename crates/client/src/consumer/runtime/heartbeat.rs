@@ -1,7 +1,6 @@
 //! The member's heartbeat loop: feeds events to [`ConsumerState`] and executes its actions.
 
 use std::cmp::Reverse;
-use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -53,18 +52,7 @@ pub(crate) async fn run(
     if let Some(connector) = connector {
         will::spawn(&member, &incarnation, connector);
     }
-    match AssertUnwindSafe(stay_in_group(&member, &incarnation, commands)).catch_unwind().await {
-        Ok(termination) => member.terminate(termination),
-        Err(_) => {
-            log!(
-                error,
-                member.context.group,
-                consumer = member.id(),
-                "heartbeat loop panicked; aborting the consumer"
-            );
-            member.abort();
-        }
-    }
+    member.terminate(stay_in_group(&member, &incarnation, commands).await);
 }
 
 /// Joins the group, and joins again whenever the member has left only for a while.

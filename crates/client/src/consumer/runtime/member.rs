@@ -1,8 +1,10 @@
 //! The state of the consumer's group member, shared by its tasks.
 
-use std::sync::Arc;
+use std::panic::AssertUnwindSafe;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use parking_lot::Mutex;
 use rsc_consumer_core::{ConsumerCore, Event, Obstacle, SessionStatus};
 use tokio::sync::watch;
@@ -36,6 +38,22 @@ pub(crate) struct Member {
     pub(super) listener: RebalanceListener,
     suspension: Mutex<Option<Suspension>>,
     termination: watch::Sender<Option<Termination>>,
+    failed_task: OnceLock<&'static str>,
+}
+
+/// Fails the member if it is dropped before its task has returned.
+struct TaskGuard {
+    member: Arc<Member>,
+    name: &'static str,
+    has_returned: bool,
+}
+
+impl Drop for TaskGuard {
+    fn drop(&mut self) {
+        if !self.has_returned {
+            self.member.fail(self.name);
+        }
+    }
 }
 
 /// The application's request that the member stay out of its group.
@@ -69,6 +87,7 @@ impl Member {
             listener,
             suspension: Mutex::new(suspension),
             termination: watch::Sender::new(None),
+            failed_task: OnceLock::new(),
         }
     }
 
@@ -158,10 +177,15 @@ impl Member {
         self.driver.wait_until(|core| !core.has_retained_keys()).await;
     }
 
-    /// Waits until the member has terminated, and no key is retained.
+    /// Waits until the member has terminated, and no key is retained. After a failed task, the end of a
+    /// retained key may never be noticed.
     pub(crate) async fn work_ended(&self) -> Termination {
         let termination = self.terminated().await;
-        self.handoffs_ended().await;
+        let mut changes = self.termination.subscribe();
+        tokio::select! {
+            () = self.handoffs_ended() => {}
+            _ = changes.wait_for(|_| self.failed_task().is_some()) => {}
+        }
         termination
     }
 
@@ -187,9 +211,49 @@ impl Member {
         self.end(Event::Aborted, Termination::Left);
     }
 
+    /// Wraps a task of the member, which fails if that task panics or its runtime ends.
+    pub(crate) fn supervise<F: Future<Output = ()>>(
+        self: &Arc<Self>,
+        name: &'static str,
+        task: F,
+    ) -> impl Future<Output = ()> + use<F> {
+        let mut guard = TaskGuard { member: Arc::clone(self), name, has_returned: false };
+        async move {
+            guard.has_returned = AssertUnwindSafe(task).catch_unwind().await.is_ok();
+            drop(guard);
+        }
+    }
+
+    /// Aborts the member because `task` has ended early. Otherwise it could own shards that it never reads.
+    pub(crate) fn fail(&self, task: &'static str) {
+        let has_ended = self.is_terminated() && !self.driver.inspect(ConsumerCore::has_retained_keys);
+        if has_ended || self.failed_task.set(task).is_err() {
+            return;
+        }
+        // The application hears of it first, because the cause may make the next steps panic too.
+        self.announce(Termination::Left);
+        self.abort();
+        log!(
+            error,
+            self.context.group,
+            consumer = self.id(),
+            task,
+            "background task failed; consumer aborted"
+        );
+    }
+
+    /// Returns the first task that has panicked or was cancelled while the member needed it.
+    pub(crate) fn failed_task(&self) -> Option<&'static str> {
+        self.failed_task.get().copied()
+    }
+
     fn end(&self, event: Event<'_>, reason: Termination) {
         self.driver.handle(event);
         self.context.failure_log.summarize(&self.context.group);
+        self.announce(reason);
+    }
+
+    fn announce(&self, reason: Termination) {
         self.termination.send_modify(|termination| {
             termination.get_or_insert(reason);
         });

@@ -57,13 +57,14 @@ impl UnstartedMember {
         let UnstartedMember { member, jobs, commands } = self;
         let runtime = &member.context.background;
         let mut background_task = JoinSet::new();
-        background_task.spawn_on(background::run(Arc::clone(&member), jobs), connections.redis.runtime());
+        let run_jobs = member.supervise("jobs", background::run(Arc::clone(&member), jobs));
+        background_task.spawn_on(run_jobs, connections.redis.runtime());
         // The end of the consumer's own runtime cancels that task, and releases the connections.
         runtime.spawn(async move {
             let _owned = (background_task, connections);
             std::future::pending::<()>().await;
         });
-        runtime.spawn(heartbeat::run(Arc::clone(&member), will, commands));
-        runtime.spawn(watchdog::run(Arc::clone(&member)));
+        runtime.spawn(member.supervise("heartbeat", heartbeat::run(Arc::clone(&member), will, commands)));
+        runtime.spawn(member.supervise("watchdog", watchdog::run(Arc::clone(&member))));
     }
 }

@@ -29,13 +29,13 @@ pub(super) fn spawn(member: &Arc<Member>, incarnation: &Arc<Incarnation>, connec
         will: None,
         has_warned: false,
     };
-    let member = Arc::clone(member);
-    tokio::spawn(async move {
+    let owner = Arc::clone(member);
+    tokio::spawn(member.supervise("will", async move {
         tokio::select! {
-            _ = member.work_ended() => {}
+            _ = owner.work_ended() => {}
             () = keeper.run() => {}
         }
-    });
+    }));
 }
 
 struct WillKeeper {

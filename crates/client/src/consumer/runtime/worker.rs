@@ -8,6 +8,7 @@ use tracing::{Instrument, Span};
 use super::call::{self, CallControl};
 use super::callbacks::{run_isolated, run_until_cancelled};
 use super::driver::Driver;
+use super::member::Member;
 use crate::consumer::message::{Handler, Message};
 use crate::trace_context;
 
@@ -39,12 +40,12 @@ pub(crate) async fn run_batches(driver: Arc<Driver>, max: usize, handler: Handle
 ///
 /// If the core replaces the handler, the worker starts another one, and ends with its call.
 pub(crate) fn spawn_unstoppable(
-    driver: Arc<Driver>,
+    member: Arc<Member>,
     max: usize,
     handler: Handler<(Vec<Message>, CallControl)>,
 ) {
-    tokio::spawn(async move {
-        while let Some(call) = call::receive(&driver, max).await {
+    tokio::spawn(Arc::clone(&member).supervise("worker", async move {
+        while let Some(call) = call::receive(&member.driver, max).await {
             let messages: Vec<Message> = call.messages().cloned().collect();
             let span = match messages.as_slice() {
                 [] => continue,
@@ -61,7 +62,7 @@ pub(crate) fn spawn_unstoppable(
                 result = &mut handling => result,
                 () = call.control().replaced() => {
                     is_replaced = true;
-                    spawn_unstoppable(Arc::clone(&driver), max, Arc::clone(&handler));
+                    spawn_unstoppable(Arc::clone(&member), max, Arc::clone(&handler));
                     handling.await
                 }
             };
@@ -70,7 +71,7 @@ pub(crate) fn spawn_unstoppable(
                 return;
             }
         }
-    });
+    }));
 }
 
 fn span_of(message: &Message) -> Span {
