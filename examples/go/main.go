@@ -31,8 +31,8 @@ type invoice struct {
 	Amount int64  `json:"amount"`
 }
 
-// The sidecar answers a publish within 12 s, even while Redis is down.
-var client = &http.Client{Timeout: 15 * time.Second}
+// The sidecar answers a publish within 22 s, even while Redis is down.
+var client = &http.Client{Timeout: 25 * time.Second}
 
 func setting(name, fallback string) string {
 	if value := os.Getenv(name); value != "" {

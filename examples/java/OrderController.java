@@ -26,7 +26,7 @@ public class OrderController {
     public OrderController() {
         var requests = new SimpleClientHttpRequestFactory();
         requests.setConnectTimeout(1_000);
-        requests.setReadTimeout(15_000); // the sidecar answers within 12 s, even while Redis is down
+        requests.setReadTimeout(25_000); // the sidecar answers within 22 s, even while Redis is down
         sidecar = new RestTemplate(requests);
     }
 

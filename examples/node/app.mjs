@@ -10,7 +10,7 @@ const credentials = SECRET ? { authorization: `Bearer ${SECRET}` } : {};
 async function publish(stream, messages) {
   const headers = { "content-type": "application/json", ...credentials };
   const body = JSON.stringify(messages);
-  const signal = AbortSignal.timeout(15_000); // the sidecar answers within 12 s, even while Redis is down
+  const signal = AbortSignal.timeout(25_000); // the sidecar answers within 22 s, even while Redis is down
   const response = await fetch(`${SIDECAR_URL}/publish/${stream}`, { method: "POST", headers, body, signal });
   const outcomes = await response.text();
   if (!response.ok) throw new Error(`failed to publish: ${outcomes}`);

@@ -48,7 +48,7 @@ export interface ConnectionOptions {
 }
 
 export interface ProducerOptions extends ConnectionOptions {
-  /** How long to wait for routing and for Redis to be available (5 s). */
+  /** How long to wait for routing and for Redis to be available (10 s). */
   publishTimeout?: Duration;
   /** The limit for a message's field names and values, in bytes (512 MiB). */
   maxMessageSize?: number;

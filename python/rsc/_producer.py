@@ -85,7 +85,7 @@ class BaseProducer(Client[_native.Producer]):
             credentials: Credentials for the coordinator.
             coordinator_ca_file: PEM file of CAs trusted for `https://`. Default: the system roots.
             group: A group to fetch routing through, which only other implementations require.
-            publish_timeout: How long to wait for routing and for Redis to be available (5 s).
+            publish_timeout: How long to wait for routing and for Redis to be available (10 s).
                 Once Redis has been away for this long, publishes fail at once until it is back.
             command_timeout: How long to wait for a reply before sending again (2 s).
             max_message_size: The limit for a message's names and values, in bytes (512 MiB).

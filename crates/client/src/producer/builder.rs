@@ -145,7 +145,7 @@ impl ProducerBuilder {
         self
     }
 
-    /// Sets how long a message may wait for routing, for Redis, its replicas or in its queue. Default: 5 s.
+    /// Sets how long a message may wait for routing, for Redis, its replicas or in its queue. Default: 10 s.
     ///
     /// A shorter outage of Redis leaves no outcome unknown, because the producer asks for a lost
     /// reply until this timeout plus the command timeout after the batch started. A publish call

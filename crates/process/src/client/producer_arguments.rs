@@ -16,7 +16,7 @@ pub struct ProducerArguments {
     #[arg(long, value_name = "SIZE")]
     max_message_size: Option<ByteSize>,
     /// How long a message may wait for routing or for Redis to be available
-    #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = humantime::parse_duration)]
     pub publish_timeout: Duration,
 }
 

@@ -48,7 +48,8 @@ impl Default for ProducerSettings {
             retry_backoff: Duration::from_millis(500),
             max_backoff: Duration::from_secs(5),
             assumed_ttl: Duration::from_secs(30),
-            publish_timeout: Duration::from_secs(5),
+            // Sentinel takes 5 s to notice a crash, and a few more to provide a master with a replica.
+            publish_timeout: Duration::from_secs(10),
             seed: 0,
         }
     }

@@ -26,7 +26,8 @@ type Sent = Vec<(u32, u64, Vec<u64>)>;
 
 impl Fixture {
     fn new(layout: ShardLayout, fenced: bool) -> Self {
-        let producer = ProducerState::new(ProducerSettings::default());
+        let producer =
+            ProducerState::new(ProducerSettings { publish_timeout: at(5.0), ..ProducerSettings::default() });
         let mut fixture = Fixture { producer, now: 0.0, request: 0, failures: Vec::new() };
         fixture.handle(ProducerEvent::Tick);
         fixture.respond(layout, fenced);
