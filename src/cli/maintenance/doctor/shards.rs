@@ -211,7 +211,8 @@ async fn inspect_stream(
                     "is beyond the shard count, but has unprocessed messages for: {}",
                     abbreviate_list(&readers)
                 ),
-                "stop any producer that uses an old shard count, and add the shard again with rsc scale",
+                "if the messages are older than the scale-in, repeat the last rsc seek for all shards, which keeps \
+                 key order; otherwise stop the producer with an old shard count, and add the shard with rsc scale",
             );
         }
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use rsc_actors::LagSettings;
 use rsc_group_core::{Group, Settings};
 use rsc_protocol::problems::{Problem, ProblemKind};
-use rsc_store::{MessageStore, NodeMemory, StoreError};
+use rsc_store::{MessageStore, NodeMemory, ShardSample, StoreError};
 use tokio::time::Instant;
 
 use crate::monitoring::lag::filling::shortage;
@@ -35,13 +35,16 @@ pub async fn shard_problems(
     group: &Group,
     timing: &Settings,
 ) -> Result<Vec<Problem>, StoreError> {
-    if group.provisioning_pending {
-        return Ok(Vec::new());
-    }
+    let is_provisioning = group.provisioning_pending;
     let key = &group.key;
     let group = Arc::new(SampledGroup::of(group, timing));
     let names = [key.consumer_group().to_owned()];
     let shards = sample_now(messages, key.stream_prefix(), &group.known, &names).await?;
+    // The coordinator will create a new group's missing shards, unless another key is in the way.
+    let has_foreign_key = shards.values().any(|shard| matches!(shard, ShardSample::WrongType { .. }));
+    if is_provisioning && !has_foreign_key {
+        return Ok(Vec::new());
+    }
     let readings = Readings {
         at: Instant::now(),
         shards: &shards,
