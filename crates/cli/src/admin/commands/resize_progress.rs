@@ -31,12 +31,15 @@ impl Progress {
         Progress { spinner, printed_at: Instant::now(), was_blocked: false }
     }
 
-    /// Shows the work that is left, and the first problem that can keep it from being done.
+    /// Shows the work that is left, and the most severe problem that can keep it from being done.
     pub(super) fn show(&mut self, status: &ResizeStatus, found: &[GroupProblems]) {
-        let blocker = found.iter().find_map(|group| {
-            let problem = group.problems.iter().find(|problem| can_block(problem))?;
-            Some(headline(&format!("{}/{}: ", group.stream_prefix, group.consumer_group), problem))
-        });
+        let blocker = found
+            .iter()
+            .filter_map(|group| Some((group, group.problems.iter().find(|problem| can_block(problem))?)))
+            .min_by_key(|(_, problem)| problem.severity)
+            .map(|(group, problem)| {
+                headline(&format!("{}/{}: ", group.stream_prefix, group.consumer_group), problem)
+            });
         self.show_line(describe_remaining(status, local_time()), blocker);
     }
 
