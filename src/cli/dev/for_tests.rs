@@ -8,15 +8,16 @@ use std::net::Ipv4Addr;
 use std::path::Path;
 use std::process::ExitCode;
 
-use anyhow::bail;
+use anyhow::{Context, bail};
 use rsc_process::stdio;
 use tempfile::NamedTempFile;
 use tokio::sync::oneshot;
+use tokio::time::timeout;
 
 use super::endpoints::Endpoints;
 use super::private_redis::{MemoryLimit, PrivateRedis};
-use super::start_coordinator;
 use super::stop::StopRequests;
+use super::{SETUP_TIMEOUT, start_coordinator};
 
 /// Runs an empty Redis, and a coordinator with the TOML in `config`.
 pub(super) async fn run(program: &Path, config: &str, stop: &mut StopRequests) -> anyhow::Result<ExitCode> {
@@ -30,7 +31,9 @@ async fn serve(redis: &mut PrivateRedis, config: &str, stop: &mut StopRequests) 
     let file = NamedTempFile::new()?;
     std::fs::write(&file, config)?;
     let listen = (Ipv4Addr::LOCALHOST, 0).into();
-    let (running, _config) = start_coordinator(listen, redis, "off", Some(file.path())).await?;
+    let start = start_coordinator(listen, redis, "off", Some(file.path()));
+    let (running, _config) =
+        timeout(SETUP_TIMEOUT, start).await.context("the coordinator did not start")??;
     let endpoints = Endpoints { coordinator: running.address, redis: redis.address() };
     stdio::print(&format!("{} {}\n", endpoints.coordinator_url(), endpoints.redis_url()))?;
 

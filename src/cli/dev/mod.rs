@@ -148,7 +148,6 @@ async fn start_coordinator(
     let sources = Sources { file, flags, insecure: true, ..Sources::default() };
     let config = config::load(&sources)?.config;
     logging::init_logging(&config.telemetry)?;
-    panic::install_hook();
     let running = RunningServer::start(&config, &Sources::default(), metrics::install()?).await?;
     Ok((running, config))
 }
@@ -162,6 +161,7 @@ async fn run_coordinator(
     stop: &mut StopRequests,
 ) -> anyhow::Result<ExitCode> {
     let (running, config) = start_coordinator(listen, redis, &arguments.log_filter, None).await?;
+    panic::install_hook();
     let endpoints = Endpoints { coordinator: running.address, redis: redis.address() };
     let result = tokio::select! {
         result = run_clients(arguments, group, &endpoints, stop) => result,
