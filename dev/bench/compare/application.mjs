@@ -28,7 +28,7 @@ function rsc() {
   const { Consumer, Producer } = require(directory);
   const producer = new Producer("orders");
   const options = { concurrency: CONCURRENCY };
-  // The baseline's package does not have this option.
+  // The package of an older commit may lack this option.
   if (TENANT_SEPARATOR) options.tenantSeparator = TENANT_SEPARATOR;
   const consumer = new Consumer("orders", "billing", options);
   return {

@@ -45,7 +45,7 @@ async def run_rsc(role: str) -> None:
                 await producer.publish_batch(map(tuple, json.loads(line)))
         return
     options: dict[str, object] = {"concurrency": CONCURRENCY}
-    # The baseline's package does not have this option.
+    # The package of an older commit may lack this option.
     if TENANT_SEPARATOR:
         options["tenant_separator"] = TENANT_SEPARATOR
     async with rsc.AsyncConsumer("orders", "billing", **options) as consumer:

@@ -28,7 +28,6 @@ const HEADERS: &[&str] = &[
     "content-type",
     "origin",
     "host",
-    "last-event-id",
     "traceparent",
     "accept",
     "cookie",
