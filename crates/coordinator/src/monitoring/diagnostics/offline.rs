@@ -41,7 +41,7 @@ pub async fn shard_problems(
     let names = [key.consumer_group().to_owned()];
     let shards = sample_now(messages, key.stream_prefix(), &group.known, &names).await?;
     // The coordinator will create a new group's missing shards, unless another key is in the way.
-    let has_foreign_key = shards.values().any(|shard| matches!(shard, ShardSample::WrongType { .. }));
+    let has_foreign_key = shards.values().any(|shard| matches!(shard, ShardSample::OtherType(_)));
     if is_provisioning && !has_foreign_key {
         return Ok(Vec::new());
     }
