@@ -15,7 +15,7 @@ use tokio::sync::SetOnce;
 use tokio::time::timeout;
 
 /// Resolvers wait 5 s for each name server.
-pub(crate) const LOOKUP_TIMEOUT: Duration = Duration::from_secs(15);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(15);
 /// Once a lookup has run for this long, callers take the previous answer.
 const SLOW_AFTER: Duration = Duration::from_millis(250);
 

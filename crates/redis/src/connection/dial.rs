@@ -288,7 +288,7 @@ impl Dialer {
     async fn socket(&self, address: &Address) -> Result<TcpStream, RedisClientError> {
         let endpoint = Endpoint::Tcp(address.clone());
         // An old answer could lead to a server that has been replaced, but still accepts writes.
-        let resolved = dns::resolve(&address.host, address.port, dns::LOOKUP_TIMEOUT).await;
+        let resolved = dns::resolve(&address.host, address.port, Duration::ZERO).await;
         let addresses =
             resolved.map_err(|error| ErrorDetail::at(address, Cause::Lookup(error)).unavailable())?;
         self.step(&endpoint, socket::connect(&addresses, self.connect_timeout)).await
