@@ -9,8 +9,7 @@ use rsc_client::consumer::{BoxError, CallControl, Consumer, ConsumerBuilder, Int
 use rsc_process::log_writer;
 use serde_json::{Value, json};
 use tokio::sync::oneshot::error::RecvError;
-use tokio::sync::{mpsc, watch};
-use tokio::task::spawn_blocking;
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 
 use super::frames::{Batches, Outcome};
@@ -115,10 +114,20 @@ pub(super) async fn run(
     let report = consumer.stop().await;
     let report = json!({ "drained": report.drained, "abandoned": report.abandoned, "unconfirmed": report.unconfirmed });
     // After the reply, the parent forgets the consumer's logger.
-    let _ = spawn_blocking(log_writer::flush).await;
+    flush_log().await;
     parent.reply(id, ended.map(|()| report).map_err(Into::into));
     workers_ended.recv().await;
     consumer.stop().await;
+}
+
+/// Waits until the log is written. If no thread can start, it gives up, whereas `spawn_blocking` would panic.
+async fn flush_log() {
+    let (sender, flushed) = oneshot::channel();
+    let _ = std::thread::Builder::new().spawn(move || {
+        log_writer::flush();
+        sender.send(())
+    });
+    let _ = flushed.await;
 }
 
 impl Handler {
