@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use futures_util::{StreamExt, TryStreamExt, stream};
+use futures_util::{StreamExt, stream};
 use rsc_actors::error::{CoordinatorError, Result};
 use rsc_actors::storage::Storage;
 use rsc_group_core::{Group, ScanLimits, ScanRequest, ShardSet};
@@ -76,7 +76,7 @@ impl Forecast {
         let samples = read_shards(storage, groups).await?;
         for group in groups {
             let unfinished = Unfinished::of(group, &samples);
-            let blocked = read_blocked(storage.messages()?, group, &unfinished.shards).await?;
+            let blocked = self.read_blocked(storage.messages()?, group, &unfinished.shards).await;
             if let Some(cause) = cause_of_stop(blocked) {
                 let name = group.key.consumer_group();
                 self.stops.push(format!(
@@ -87,6 +87,23 @@ impl Forecast {
             }
         }
         Ok(())
+    }
+
+    /// Warns about the shards that cannot be read, so that they do not hide the blocked keys of others.
+    async fn read_blocked(
+        &mut self,
+        store: &dyn MessageStore,
+        group: &Group,
+        shards: &ShardSet,
+    ) -> Vec<Blocked> {
+        let reads: Vec<_> = shards.iter().map(|shard| Blocked::read(store, group, shard)).collect();
+        let results: Vec<_> =
+            stream::iter(reads).buffered(store.concurrency(MAX_CONCURRENT_SHARDS)).collect().await;
+        if let Some(error) = results.iter().find_map(|result| result.as_ref().err()) {
+            let error = CoordinatorError::store_logged(error, "read blocked keys", &group.key.to_string());
+            self.waits.push(format!("could not check every shard: {error}"));
+        }
+        results.into_iter().flatten().collect()
     }
 }
 
@@ -129,14 +146,6 @@ impl Unfinished {
             && Duration::from_millis(self.total.oldest_unacked_age_ms) < delay;
         self.shards.is_empty() || is_prompt
     }
-}
-
-async fn read_blocked(store: &dyn MessageStore, group: &Group, shards: &ShardSet) -> Result<Vec<Blocked>> {
-    let reads: Vec<_> = shards.iter().map(|shard| Blocked::read(store, group, shard)).collect();
-    let blocked = stream::iter(reads).buffered(store.concurrency(MAX_CONCURRENT_SHARDS)).try_collect().await;
-    blocked.map_err(|error| {
-        CoordinatorError::store_logged(&error, "read blocked keys", group.key.stream_prefix())
-    })
 }
 
 impl Blocked {
@@ -198,7 +207,7 @@ fn cause_of_stop(shards: Vec<Blocked>) -> Option<String> {
     }
     if keys > 0 && messages > limits.messages as u64 {
         return Some(format!(
-            "it has {messages} of them, and at most {} can wait on their own",
+            "it has {messages} such messages, and at most {} can wait on their own",
             limits.messages
         ));
     }
