@@ -178,7 +178,7 @@ fn run_many(arguments: &Run) -> anyhow::Result<()> {
                 (outcome.violation, format!("--seed {seed} --mix {} --faults {}", name(mix), name(faults)))
             }
             World::Stream => {
-                let outcome = run_stream(StreamPlan { seed, faults, mutant: None }, false);
+                let outcome = run_stream(StreamPlan::new(seed, faults), false);
                 if outcome.violation.is_none() {
                     progress.stream_summaries.entry(name(faults)).or_default().add(&outcome);
                 }
@@ -232,7 +232,7 @@ fn replay(arguments: &Replay) -> anyhow::Result<()> {
             let mutant = arguments.fault.as_ref();
             let mutant =
                 mutant.map(|name| StreamMutant::named(name).with_context(|| no_such(name))).transpose()?;
-            let outcome = run_stream(StreamPlan { seed, faults, mutant }, true);
+            let outcome = run_stream(StreamPlan { mutant, ..StreamPlan::new(seed, faults) }, true);
             (outcome.violation, outcome.trace)
         }
     };
@@ -276,7 +276,8 @@ fn find_mutants(arguments: &Faults) -> anyhow::Result<()> {
     let of_stream = |mutant: StreamMutant| {
         find(arguments.at_most, |seed| {
             let faults = faults_of(seed, arguments.faults);
-            let outcome = run_stream(StreamPlan { seed, faults, mutant: Some(mutant) }, false);
+            let outcome =
+                run_stream(StreamPlan { mutant: Some(mutant), ..StreamPlan::new(seed, faults) }, false);
             (outcome.violation, name(faults))
         })
     };

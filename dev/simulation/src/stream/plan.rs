@@ -161,11 +161,27 @@ pub struct StreamPlan {
     pub seed: u64,
     /// The kinds of fault.
     pub faults: FaultMix,
+    /// Whether the consumers have a tenant separator.
+    pub has_tenants: bool,
+    /// Whether the handlers take batches per key.
+    pub has_batches_per_key: bool,
     /// The enabled mutant, if any.
     pub mutant: Option<StreamMutant>,
 }
 
 impl StreamPlan {
+    /// Returns a plan without a mutant. Every eighth seed has tenants, and every seventh has batches per key.
+    #[must_use]
+    pub fn new(seed: u64, faults: FaultMix) -> Self {
+        StreamPlan {
+            seed,
+            faults,
+            has_tenants: seed % 8 == 6,
+            has_batches_per_key: seed % 7 == 6,
+            mutant: None,
+        }
+    }
+
     /// Returns whether no producer uses shard fences, so that only routing leases stop stale ones.
     #[must_use]
     pub fn has_only_plain_producers(&self) -> bool {
@@ -183,16 +199,6 @@ impl StreamPlan {
     #[must_use]
     pub fn has_long_jobs(&self) -> bool {
         self.seed / 1_000 % 2 == 1
-    }
-
-    /// Returns whether the consumers have a tenant separator, as in every eighth seed without a mutant.
-    pub(crate) fn has_tenants(self) -> bool {
-        self.seed % 8 == 6 && self.mutant.is_none()
-    }
-
-    /// Returns whether the handlers take batches per key, as in every seventh seed without a mutant.
-    pub(crate) fn has_batches_per_key(self) -> bool {
-        self.seed % 7 == 6 && self.mutant.is_none()
     }
 
     /// Returns whether the first group has 100 members and 300 more keys fail, as in seeds 990 to 999 of

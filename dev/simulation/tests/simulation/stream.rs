@@ -13,7 +13,7 @@ const COVERAGE_SEEDS: u64 = 24;
 
 fn assert_no_violations(faults: FaultMix) {
     for seed in 0..SEEDS {
-        let plan = StreamPlan { seed, faults, mutant: None };
+        let plan = StreamPlan::new(seed, faults);
         assert_eq!(run_stream(plan, false).violation, None, "{}", replay_hint(plan));
     }
 }
@@ -31,7 +31,7 @@ fn no_violation_with_crashes() {
 /// Redis loses a resize in every group, and no producer has left its layout in a shard fence.
 #[test]
 fn allows_unread_messages_after_a_lost_activation() {
-    let outcome = run_stream(StreamPlan { seed: 32, faults: FaultMix::Rollback, mutant: None }, false);
+    let outcome = run_stream(StreamPlan::new(32, FaultMix::Rollback), false);
     assert_eq!(outcome.violation, None);
     assert!(outcome.counts.stranded > 0, "choose a seed that still strands messages");
 }
@@ -45,7 +45,7 @@ fn no_violation_with_all_faults() {
 #[test]
 fn no_violation_with_many_members_and_failing_keys() {
     let is_exercised = (992..1_000).any(|seed| {
-        let plan = StreamPlan { seed, faults: FaultMix::All, mutant: None };
+        let plan = StreamPlan::new(seed, FaultMix::All);
         let outcome = run_stream(plan, false);
         assert_eq!(outcome.violation, None, "{}", replay_hint(plan));
         outcome.counts.held_key_changes > 0 && outcome.counts.losses > 0
@@ -58,7 +58,7 @@ fn runs_exercise_resizing_without_violation() {
     let mut sum = Counters::default();
     for seed in 0..COVERAGE_SEEDS {
         for faults in [FaultMix::None, FaultMix::Rollback] {
-            let plan = StreamPlan { seed, faults, mutant: None };
+            let plan = StreamPlan::new(seed, faults);
             let outcome = run_stream(plan, false);
             assert_eq!(outcome.violation, None, "{}", replay_hint(plan));
             sum.add(&outcome.counts);
@@ -94,7 +94,7 @@ fn runs_exercise_consumers_without_violation() {
             break;
         }
         for faults in [FaultMix::Network, FaultMix::Crash, FaultMix::All] {
-            let plan = StreamPlan { seed, faults, mutant: None };
+            let plan = StreamPlan::new(seed, faults);
             let outcome = run_stream(plan, false);
             assert_eq!(outcome.violation, None, "{}", replay_hint(plan));
             sum.add(&outcome.counts);
@@ -128,7 +128,7 @@ fn unseen_consumer_events(sum: &Counters) -> Vec<&'static str> {
 #[test]
 fn same_seed_gives_same_trace() {
     for seed in [5, 1_005] {
-        let plan = StreamPlan { seed, faults: FaultMix::All, mutant: None };
+        let plan = StreamPlan::new(seed, FaultMix::All);
         let one = run_stream(plan, true);
         assert!(one.trace.len() > 50);
         assert_eq!(one.trace, run_stream(plan, true).trace);

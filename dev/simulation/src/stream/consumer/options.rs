@@ -44,9 +44,8 @@ impl StreamWorld {
     pub(super) fn random_options(&mut self, group: usize, member_index: usize) -> Options {
         let kinds = [(4, HandlerKind::Stoppable), (4, HandlerKind::Unstoppable), (2, HandlerKind::Pull)];
         let handler = self.rng.weighted(&kinds).unwrap_or(HandlerKind::Stoppable);
-        let is_per_key = self.plan.has_batches_per_key()
-            && handler != HandlerKind::Pull
-            && self.params.order == Order::Key;
+        let is_per_key =
+            self.plan.has_batches_per_key && handler != HandlerKind::Pull && self.params.order == Order::Key;
         let messages = if is_per_key || self.rng.chance(0.3) { 2 + self.rng.below(5) } else { 1 };
         let per_key = if handler == HandlerKind::Pull { 1 } else { messages };
         let mut core = self.random_settings(group, member_index);
@@ -72,7 +71,7 @@ impl StreamWorld {
             concurrency: 1 << rng.below(4),
             order: self.params.order,
             // All keys then belong to one tenant.
-            tenant_separator: (self.params.order == Order::Key && self.plan.has_tenants())
+            tenant_separator: (self.params.order == Order::Key && self.plan.has_tenants)
                 .then(|| "-".to_owned()),
             handler_timeout: millis(timing.rebalance),
             retry_delay: millis(rng.between(50, 500)),

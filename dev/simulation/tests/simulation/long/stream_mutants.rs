@@ -90,7 +90,14 @@ fn assert_caught(cases: &[Case], is_suitable: fn(&StreamPlan) -> bool) {
     for &(name, invariant, faults, known_seed) in cases {
         let mutant = StreamMutant::named(name);
         assert!(mutant.is_some(), "there is no mutant {name}");
-        let plans = std::iter::once(known_seed).chain(0..).map(|seed| StreamPlan { seed, faults, mutant });
+        // No mutant of this world concerns tenants or batches per key.
+        let plan_for = |seed| StreamPlan {
+            has_tenants: false,
+            has_batches_per_key: false,
+            mutant,
+            ..StreamPlan::new(seed, faults)
+        };
+        let plans = std::iter::once(known_seed).chain(0..).map(plan_for);
         let is_caught = |plan: &StreamPlan| {
             run_stream(*plan, false).violation.is_some_and(|violation| violation.starts_with(invariant))
         };
