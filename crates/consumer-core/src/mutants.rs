@@ -90,6 +90,10 @@ pub enum Mutant {
     SkipsLaterMessages,
     /// A message is skipped beside its running call.
     SkipsRunningMessage,
+    /// A request to skip a backlog ends while some of its messages are on their way to the buffer.
+    SkipEndsBeforeBuffering,
+    /// A key that the watermarks release starts before the requests have been read again.
+    ReleasedKeyIgnoresSkip,
     /// A request cancels a call that also has other keys.
     CancelsOtherKeys,
     /// The success of a call counts although a request has cancelled it.

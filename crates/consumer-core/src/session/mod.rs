@@ -191,7 +191,7 @@ impl Session {
             return;
         }
         let has_no_messages = tasks.reader.waiting_since().is_some() && !context.shard().has_unfinished();
-        if has_no_messages {
+        if has_no_messages || mutant!(ReleasedKeyIgnoresSkip) {
             context.update_shard(|shard| shard.buffer.set_watermarks(watermarks));
         } else {
             context.update_shard(|shard| shard.buffer.set_watermarks_and_await_requests(watermarks));

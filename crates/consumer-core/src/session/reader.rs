@@ -71,6 +71,9 @@ pub(super) struct Reader {
     last_error: Option<RequestError>,
     /// All pending messages up to this ID were read by us or seen in a full scan.
     known_up_to: EntryId,
+    /// The buffer has been given every unfinished message up to this ID. `known_up_to` is ahead of it while
+    /// epochs are verified, and `cursor` while a late read has yet to be noticed.
+    buffered_up_to: EntryId,
     /// The last ID that a read has returned. Redis returns it again only if it has lost that read.
     last_read: EntryId,
     /// The group's last delivered ID, after which new messages arrive, if it is known.
@@ -164,6 +167,7 @@ impl Reader {
             is_searching: false,
             last_error: None,
             known_up_to: EntryId::MIN,
+            buffered_up_to: EntryId::MIN,
             last_read: EntryId::MIN,
             cursor: None,
             check_awaited_at: Duration::ZERO,
@@ -205,10 +209,15 @@ impl Reader {
         self.scan.map(|_| self.known_up_to)
     }
 
-    /// Returns whether the session has seen every message up to `id` that the group has not finished.
+    /// Returns whether the buffer has been given every message up to `id` that the group has not finished.
     pub(super) fn has_read_up_to(&self, id: EntryId) -> bool {
-        let last_seen = self.known_up_to.max(self.cursor.unwrap_or(EntryId::MIN));
-        self.has_taken_over && self.scan.is_none() && id <= last_seen
+        let last = if mutant!(SkipEndsBeforeBuffering) { self.last_delivered() } else { self.buffered_up_to };
+        self.has_taken_over && self.scan.is_none() && id <= last
+    }
+
+    /// Returns the highest ID that Redis is known to have delivered to the group.
+    fn last_delivered(&self) -> EntryId {
+        self.known_up_to.max(self.cursor.unwrap_or(EntryId::MIN))
     }
 
     /// See [`FirstPass::advance`].
@@ -260,6 +269,7 @@ impl Reader {
         self.abort(context);
         // The sweep must not overtake the scan.
         self.known_up_to = EntryId::MIN;
+        self.buffered_up_to = EntryId::MIN;
         self.last_read = EntryId::MIN;
         self.sweep = Sweep::new(context);
         self.first_pass = FirstPass::NotBegun;
@@ -643,6 +653,7 @@ impl Reader {
             Source::Pending { list: List::FullScan, scan, rows, .. } => {
                 self.scan = (!scan.is_complete).then_some(scan);
                 self.known_up_to = self.known_up_to.max(scan.after);
+                self.buffered_up_to = self.known_up_to;
                 if scan.is_complete {
                     // Until the next report, the status of the shard's keys is unknown.
                     context.session.report_at = context.now;
@@ -661,6 +672,7 @@ impl Reader {
                 self.claim_ended(context, remaining);
             }
             Source::New { has_unread } => {
+                self.buffered_up_to = self.last_delivered();
                 slots.iter().for_each(|slot| context.note_read(&slot.entry));
                 context.update_shard(|shard| shard.finish_read(slots, has_unread));
                 if !has_unread && context.now < self.sweep.due_at {

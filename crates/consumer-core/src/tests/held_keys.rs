@@ -16,6 +16,10 @@ fn holding(keys: &str) -> Watermarks {
     Watermarks::new(Some(EPOCH - 1), Some(KeyWatermark::new(EPOCH, held.collect())))
 }
 
+fn reads_requests(request: &Request) -> bool {
+    matches!(request, Request::ReadRequests { .. })
+}
+
 impl World {
     fn start_after_resize(&mut self, keys: &str, watermarks: &Watermarks) -> usize {
         let consumer = self.start("");
@@ -42,9 +46,8 @@ impl World {
         handled
     }
 
-    fn answer_read_of_requests(&mut self, consumer: usize) {
-        let late = self.consumers.get_mut(&consumer).unwrap().late_requests.as_mut().unwrap();
-        let answer = late.pop().unwrap();
+    fn pass_late_answer(&mut self, consumer: usize) {
+        let answer = self.consumers.get_mut(&consumer).unwrap().late_answers.pop().unwrap();
         self.handle(consumer, answer);
     }
 }
@@ -68,14 +71,14 @@ fn skip_that_releases_a_key_also_covers_its_messages_in_the_new_shard() {
 fn read_of_requests_releases_only_the_keys_that_were_free_when_it_was_sent() {
     let mut world = World::default();
     let consumer = world.start_after_resize("abbccc", &holding("bc"));
-    world.consumers.get_mut(&consumer).unwrap().late_requests = Some(Vec::new());
+    world.consumers.get_mut(&consumer).unwrap().is_late = reads_requests;
     world.confirm(consumer, &holding("c"));
     world.confirm(consumer, &holding(""));
 
     assert_eq!(world.handle_ready(consumer), 1);
-    world.answer_read_of_requests(consumer);
+    world.pass_late_answer(consumer);
     assert_eq!(world.handle_ready(consumer), 2);
-    world.answer_read_of_requests(consumer);
+    world.pass_late_answer(consumer);
     assert_eq!(world.handle_ready(consumer), 3);
 }
 
@@ -93,7 +96,7 @@ fn report_counts_the_held_keys() {
 fn lower_watermark_does_not_wait_for_the_requests() {
     let mut world = World::default();
     let consumer = world.start_after_resize("abb", &holding(""));
-    world.consumers.get_mut(&consumer).unwrap().late_requests = Some(Vec::new());
+    world.consumers.get_mut(&consumer).unwrap().is_late = reads_requests;
     world.confirm(consumer, &holding("a"));
     assert_eq!(world.handle_ready(consumer), 2);
 }
@@ -104,16 +107,33 @@ fn skip_that_releases_a_key_also_covers_the_messages_that_the_new_shard_has_yet_
     let consumer = world.start_after_resize("", &holding("a"));
     let fixture = world.consumers.get_mut(&consumer).unwrap();
     fixture.keys = vec!["a".to_owned(); 3];
-    fixture.late_requests = Some(Vec::new());
+    fixture.is_late = reads_requests;
     let shard = AssignedShard { shard_index: 1, fencing_token: None };
     world.handle(consumer, Event::ShardAssigned { shard, watermarks: &holding("a") });
 
     // The takeover has read the requests before this one.
     world.consumers.get_mut(&consumer).unwrap().requests.push(discard(2, false));
     world.handle(consumer, Event::ShardsConfirmed { shards: &[shard], watermarks: &holding("") });
-    world.answer_read_of_requests(consumer);
+    world.pass_late_answer(consumer);
     assert_eq!(world.handle_ready(consumer), 0);
     world.wait(consumer, SECOND);
-    world.answer_read_of_requests(consumer);
+    world.pass_late_answer(consumer);
     assert_eq!(world.handle_ready(consumer), 1);
+}
+
+#[test]
+fn skip_does_not_end_while_the_epochs_of_its_messages_are_verified() {
+    let mut world = World::default();
+    let consumer = world.start_after_resize("b", &Watermarks::new(Some(EPOCH - 1), None));
+    let fixture = world.consumers.get_mut(&consumer).unwrap();
+    fixture.keys.push("a".to_owned());
+    fixture.requests.push(discard(2, true));
+    fixture.is_late = |request| matches!(request, Request::ReadEpoch);
+    for _ in 0..3 {
+        world.wait(consumer, 5 * SECOND);
+        world.pass_late_answer(consumer);
+    }
+    world.wait(consumer, 5 * SECOND);
+    let fixture = &world.consumers[&consumer];
+    assert_eq!((&fixture.acknowledged, fixture.requests.len()), (&vec![2], 0));
 }

@@ -59,8 +59,9 @@ struct Fixture {
     request_reads: Vec<SessionId>,
     /// Whether requests for the pending messages stay unanswered.
     is_scan_held: bool,
-    /// If this is set, it collects the answers to the reads of requests, which then do not arrive by themselves.
-    late_requests: Option<Vec<Event<'static>>>,
+    /// Selects the requests whose answers are collected in `late_answers`, and do not arrive by themselves.
+    is_late: fn(&Request) -> bool,
+    late_answers: Vec<Event<'static>>,
     /// The latest wait for a message.
     wait: Option<RequestId>,
     wakes_at: Option<Duration>,
@@ -122,7 +123,8 @@ impl World {
             reads: Vec::new(),
             request_reads: Vec::new(),
             is_scan_held: false,
-            late_requests: None,
+            is_late: |_| false,
+            late_answers: Vec::new(),
             wait: None,
             wakes_at: None,
             events: VecDeque::new(),
@@ -221,9 +223,10 @@ impl Fixture {
                 Action::Send(id, request) => {
                     let reply = self.reply(id.session, &request);
                     let answer = Event::Answered(id, Ok(reply));
-                    match (&*request, &mut self.late_requests) {
-                        (Request::ReadRequests { .. }, Some(late)) => late.push(answer),
-                        _ => self.events.push_back(answer),
+                    if (self.is_late)(&request) {
+                        self.late_answers.push(answer);
+                    } else {
+                        self.events.push_back(answer);
                     }
                 }
                 action => self.actions.push(action),

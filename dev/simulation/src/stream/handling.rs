@@ -114,6 +114,7 @@ impl StreamWorld {
         for message in messages {
             self.check_one_handler(consumer, message);
             self.check_handled_once(consumer, message);
+            self.check_not_skipped(consumer, message);
         }
         let process = self.consumers[consumer].process;
         let beside = self.running().filter(|(other, call, _)| {
@@ -281,13 +282,17 @@ impl StreamWorld {
         if is_discarded || self.handling.skipped_messages.contains(&(group, id)) {
             self.exempt_from_order(group, shard, id);
         }
-        let is_finished = is_discarded
-            || self.handling.history(group, id).handled_in.is_some()
-            || self.streams.dead_letters.contains(&(group, id));
+        let is_finished = is_discarded || self.has_result(group, id);
         if !is_finished && self.streams.exists(shard, id) {
             let group = self.name(group);
             self.report_violation(format!("handled-before-acknowledged: {group} acknowledges message {id}"));
         }
+    }
+
+    /// Returns whether a group has handled or dead-lettered a message.
+    pub(crate) fn has_result(&self, group: usize, id: u64) -> bool {
+        self.handling.messages.get(&(group, id)).is_some_and(|history| history.handled_in.is_some())
+            || self.streams.dead_letters.contains(&(group, id))
     }
 
     /// Returns what the operators have asked to become of a message.

@@ -37,6 +37,17 @@ impl StreamWorld {
         }
     }
 
+    /// Sometimes has the application stop the key of the newest message, in a run with many skips.
+    pub(crate) fn maybe_skip_newest_key(&mut self, group: usize) {
+        if self.plan.has_many_skips()
+            && self.faults_enabled
+            && self.rng.chance(0.3)
+            && let Some(key) = self.streams.partition_keys.get(&self.streams.last_id).cloned()
+        {
+            self.skip_backlog(group, &key, &Disposal::Discard, true);
+        }
+    }
+
     /// Has the application cancel the key of a call, if that is still running.
     pub(crate) fn request_cancel(&mut self, consumer: usize, call: CallId) {
         let state = &self.consumers[consumer];
@@ -108,6 +119,7 @@ impl StreamWorld {
                 cancels_call,
             };
             self.handling.backlog_requests.entry((group, shard)).or_default().push(request.clone());
+            self.observe_stored_skip(group, shard, &request);
             self.store_request(group, shard, KeyRequest::SkipBacklog(request));
         }
     }

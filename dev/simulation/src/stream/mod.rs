@@ -28,6 +28,7 @@ pub mod report;
 mod requests;
 pub mod run;
 mod shard_failover;
+mod skips;
 mod streams;
 mod tasks;
 mod world;

@@ -92,6 +92,8 @@ const CONSUMER_MUTANTS: &[ConsumerMutant] = &[
     ConsumerMutant::OverdueKeyFreed,
     ConsumerMutant::SkipsLaterMessages,
     ConsumerMutant::SkipsRunningMessage,
+    ConsumerMutant::SkipEndsBeforeBuffering,
+    ConsumerMutant::ReleasedKeyIgnoresSkip,
     ConsumerMutant::CancelsOtherKeys,
     ConsumerMutant::CancelledSuccessCounts,
     ConsumerMutant::CancelIgnored,
@@ -199,6 +201,13 @@ impl StreamPlan {
     #[must_use]
     pub fn has_long_jobs(&self) -> bool {
         self.seed / 1_000 % 2 == 1
+    }
+
+    /// Returns whether backlogs are skipped often and epochs are read slowly, as in seeds 900 to 989 of every
+    /// thousand.
+    #[must_use]
+    pub fn has_many_skips(&self) -> bool {
+        (900..990).contains(&(self.seed % 1_000))
     }
 
     /// Returns whether the first group has 100 members and 300 more keys fail, as in seeds 990 to 999 of

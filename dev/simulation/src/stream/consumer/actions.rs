@@ -1,5 +1,7 @@
 //! Passes events to a consumer's core, and executes its actions.
 
+use std::collections::BTreeSet;
+
 use rsc_consumer_core::{Action, CallId, Cancellation, ConsumerId, Delivered, Event, Notice};
 
 use super::connection::Awaited;
@@ -47,7 +49,14 @@ impl StreamWorld {
             Action::AddSession { session, shard, lease } => {
                 state.sessions.insert(
                     session,
-                    Session { shard, lease: *lease, has_lost_state: false, was_interrupted: false },
+                    Session {
+                        shard,
+                        lease: *lease,
+                        has_lost_state: false,
+                        was_interrupted: false,
+                        last_read: 0,
+                        skipped: BTreeSet::new(),
+                    },
                 );
             }
             Action::UpdateLease(session, lease) => {

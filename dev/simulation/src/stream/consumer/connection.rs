@@ -65,6 +65,9 @@ impl StreamWorld {
                 self.check_skip_waits(consumer, letter.entry.position.milliseconds);
             }
         }
+        if let Request::ReadRequests { ended } = &*request {
+            self.check_skips_ended(consumer, id.session, ended);
+        }
         self.transmit(Arrival { consumer, shard, id, request, reply_delay: None });
     }
 
@@ -104,8 +107,12 @@ impl StreamWorld {
         Some(self.rng.between(0, max))
     }
 
-    /// Sometimes makes the renewal of a record the last, slow reply before an outage.
+    /// Sometimes delays an epoch, or makes the renewal of a record the last, slow reply before an outage.
     fn reply_delay_for(&mut self, arrival: &Arrival, timeout: i64) -> Option<i64> {
+        if self.plan.has_many_skips() && self.faults_enabled && matches!(*arrival.request, Request::ReadEpoch)
+        {
+            return Some(self.rng.between(timeout / 2, timeout));
+        }
         let is_renewal = matches!(*arrival.request, Request::UpdateRecord(_));
         if is_renewal && self.has_bad_network() && self.rng.chance(0.1) {
             let length = self.rng.between(self.params.timing.lease, 2 * self.params.timing.lease);
@@ -239,6 +246,7 @@ impl StreamWorld {
             Ok(Reply::Requests(requests)) => requests.clone(),
             _ => Vec::new(),
         };
+        self.observe_answer(consumer, id.session, &answer);
         self.tell_core(consumer, Event::Answered(id, answer));
         self.check_cancels_followed(consumer, id.session, &requests);
     }

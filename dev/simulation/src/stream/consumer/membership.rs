@@ -36,7 +36,7 @@ pub(super) enum Suspension {
 pub(crate) struct Member {
     pub(crate) instance_id: String,
     /// `None` while the member stays out of its group.
-    state: Option<ConsumerState>,
+    pub(crate) state: Option<ConsumerState>,
     /// The lease and timing that the core was last told.
     pub(super) membership: Membership,
     pub(super) suspension: Option<Suspension>,
@@ -110,6 +110,8 @@ impl StreamWorld {
         if matches!(response.status, Status::Ok | Status::SyncMetadata | Status::RevokePending) {
             member.membership.adopt_timing(&response);
         }
+        // The response may release the key before its consumer has read the request.
+        self.maybe_skip_newest_key(self.consumers[consumer].group);
         self.run_heartbeat_loop(consumer, Event::Response(response));
     }
 

@@ -16,7 +16,7 @@ mod lifecycle;
 mod membership;
 mod options;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use rsc_consumer_core::{
@@ -78,6 +78,10 @@ pub(crate) struct Session {
     pub(crate) has_lost_state: bool,
     /// Whether the connection that watches the shard has failed, and the core has yet to hear of it.
     pub(crate) was_interrupted: bool,
+    /// The last message that a read has returned to it.
+    pub(crate) last_read: u64,
+    /// The messages that it must not start, because their backlog is skipped.
+    pub(crate) skipped: BTreeSet<u64>,
 }
 
 /// Something that happens in a consumer's process, and so waits while that is paused.

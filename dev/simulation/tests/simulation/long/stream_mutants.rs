@@ -85,6 +85,11 @@ const CONSUMER_CASES: &[Case] = &[
     ("UnlistedKeysNotReported", "waiting-key-is-not-ok", NoFaults, 1_000),
 ];
 
+const SKIP_CASES: &[Case] = &[
+    ("SkipEndsBeforeBuffering", "skip-is-kept", NoFaults, 900),
+    ("ReleasedKeyIgnoresSkip", "skip-is-kept", NoFaults, 902),
+];
+
 /// Asserts that each mutant violates its invariant in one of the runs that are `is_suitable`.
 fn assert_caught(cases: &[Case], is_suitable: fn(&StreamPlan) -> bool) {
     for &(name, invariant, faults, known_seed) in cases {
@@ -122,6 +127,7 @@ fn every_mutant_has_a_case() {
         LARGE_RUN_CASES,
         RETAINED_KEY_CASES,
         CONSUMER_CASES,
+        SKIP_CASES,
     ];
     for mutant in StreamMutant::all() {
         assert!(cases.concat().iter().any(|(name, ..)| *name == mutant.name()), "{mutant:?}");
@@ -162,4 +168,9 @@ fn catches_retained_key_mutants() {
 #[test]
 fn catches_consumer_mutants() {
     assert_caught(CONSUMER_CASES, StreamPlan::has_long_jobs);
+}
+
+#[test]
+fn catches_skip_mutants() {
+    assert_caught(SKIP_CASES, StreamPlan::has_many_skips);
 }
