@@ -528,7 +528,7 @@ impl Call {
         for (index, attempt) in self.attempts.iter_mut().flatten().enumerate() {
             let Some(session) = sessions.by_shard_id(attempt.taken.shard()) else { continue };
             let slot = &attempt.taken.slot;
-            if slot.is_untried_with_tenant() && session.state.has_read(&slot.entry) {
+            if slot.is_untried() && session.state.counts_first_call(&slot.entry) {
                 let consumer = &mut *step.consumer;
                 consumer.recent_keys.add(attempt.taken.shard(), &slot.entry, &consumer.scheduler, step.now);
             }

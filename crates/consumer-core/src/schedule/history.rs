@@ -17,6 +17,19 @@ pub(crate) enum Harm {
     Declined,
 }
 
+/// A key's condition, judged by the calls for its first message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Verdict {
+    Unharmed,
+    /// Its first failure was less than [`HARMED_AFTER`] ago.
+    BeginsToFail,
+    /// It failed earlier than that, but the cause may be gone: its retry waits for a handler, or is running.
+    RetryOutstanding,
+    /// It was postponed, and its next attempt waits for a handler.
+    Unknown,
+    Harmed(Harm),
+}
+
 /// The ends of the calls that have not handled a key's first message.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Setbacks {

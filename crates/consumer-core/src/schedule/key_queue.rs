@@ -12,7 +12,7 @@ use rsc_protocol::pending::shorten_key;
 use super::batch::Batch;
 use super::fair_queue::Start;
 use super::gate::Gate;
-use super::history::{HARMED_AFTER, Harm, KeyHistory};
+use super::history::{HARMED_AFTER, Harm, KeyHistory, Verdict};
 use super::key_state::{HeldBy, KeyState, LastAttempt, Wait};
 use super::lane::Lane;
 use super::ledger::{Ledger, Room};
@@ -622,26 +622,41 @@ impl KeyQueue {
         }
     }
 
-    /// Returns why the key is harmed, if it is (protocol: "Harmed keys").
-    pub(super) fn harm(&self, now: Duration) -> Option<Harm> {
+    /// Judges whether the key is harmed (protocol: "Harmed keys").
+    pub(super) fn verdict(&self, now: Duration) -> Verdict {
         let setbacks = self.history.as_ref().and_then(|history| history.setbacks);
-        if self.last_attempt() == LastAttempt::Declined {
+        let is_repeated =
+            setbacks.is_some_and(|setbacks| setbacks.last_at >= setbacks.first_at + HARMED_AFTER);
+        match self.last_attempt() {
+            LastAttempt::Declined if is_repeated => return Verdict::Harmed(Harm::Declined),
+            LastAttempt::Declined if self.state.is_due() => return Verdict::Unknown,
             // One decline is a postponement, however long its delay is.
-            let is_repeated =
-                setbacks.is_some_and(|setbacks| setbacks.last_at >= setbacks.first_at + HARMED_AFTER);
-            return is_repeated.then_some(Harm::Declined);
+            LastAttempt::Declined => return Verdict::Unharmed,
+            LastAttempt::Failed | LastAttempt::Inconclusive => {}
         }
         let attempts = match self.slots.front() {
             Some(slot) => slot.attempts,
-            None => self.parked.front()?.attempts(),
+            None => self.parked.front().map(Parked::attempts).unwrap_or_default(),
         };
         let is_long_ago = |time: Duration| now >= time + HARMED_AFTER;
-        // A message has no failure of its own while it fails or hangs together with its batch.
-        let is_failing = attempts.is_prime_suspect()
-            || self.failed().is_some_and(|failed| failed.failing_for(now) >= HARMED_AFTER)
-            || setbacks.is_some_and(|setbacks| is_long_ago(setbacks.first_at))
-            || matches!(self.state, KeyState::Overdue { since } if is_long_ago(since));
-        is_failing.then_some(Harm::Failing)
+        let hangs = matches!(self.state, KeyState::Overdue { since } if is_long_ago(since));
+        if is_repeated || hangs || attempts.is_prime_suspect() {
+            return Verdict::Harmed(Harm::Failing);
+        }
+        // A message has no failure of its own while it fails together with its batch.
+        let has_failed_long_ago = setbacks.is_some_and(|setbacks| is_long_ago(setbacks.first_at));
+        let has_lasted = has_failed_long_ago
+            || self.failed().is_some_and(|failed| failed.failing_for(now) >= HARMED_AFTER);
+        let is_retry_outstanding = self.state.is_due() || matches!(self.state, KeyState::Running { .. });
+        if has_lasted && !is_retry_outstanding {
+            Verdict::Harmed(Harm::Failing)
+        } else if setbacks.is_some() && !has_failed_long_ago {
+            Verdict::BeginsToFail
+        } else if has_lasted {
+            Verdict::RetryOutstanding
+        } else {
+            Verdict::Unharmed
+        }
     }
 
     /// See [`KeyHistory::is_catching_up`]. It is `None` for the messages that run in shard order, whose backlog

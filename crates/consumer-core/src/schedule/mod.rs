@@ -44,7 +44,7 @@ mod turns;
 
 pub(crate) use self::buffer::{FetchPlan, PageChange, QueueId};
 pub(crate) use self::gate::{OverdueKeys, RetainedMessages};
-pub(crate) use self::history::{HARMED_AFTER, Harm};
+pub(crate) use self::history::{HARMED_AFTER, Harm, Verdict};
 pub(crate) use self::retained_call::CallResult;
 pub(crate) use self::running::StartedBatch;
 pub(crate) use self::scheduler::{ReadPlan, Scheduler, Taken};

@@ -240,9 +240,9 @@ impl Slot {
         self.failure.is_some() || self.isolation != Isolation::None
     }
 
-    /// Returns whether the message belongs to a tenant, and has had no call.
-    pub(crate) fn is_untried_with_tenant(&self) -> bool {
-        self.tenant.is_some() && self.attempts.count == 0 && !self.is_repeated()
+    /// Returns whether the message has had no call.
+    pub(crate) fn is_untried(&self) -> bool {
+        self.attempts.count == 0 && !self.is_repeated()
     }
 
     /// Returns whether the message is a [retry](Self::is_retry), or was declined.

@@ -8,7 +8,7 @@ use super::dead_letters::{DeadLetterWrite, WriteProgress};
 use crate::interface::notice::Work;
 use crate::interface::request::{Answer, DeadLetter, Request};
 use crate::model::ids::{CallId, Task};
-use crate::schedule::{Disposition, Harm};
+use crate::schedule::{Disposition, Harm, Verdict};
 use crate::shared::attempt::{self, Attempt, DeadLetterResult, IMMEDIATELY, Next};
 
 /// A message whose attempt has ended, and that waits for Redis. So does its key.
@@ -119,8 +119,9 @@ pub(crate) fn settle(context: &mut Context<'_>, attempt: Attempt, disposition: D
         context.process.evidence.add_success(call.started_at);
     }
     let queue_id = taken.queue_id();
-    let keeps_declining =
-        |context: &Context<'_>| context.shard().buffer.harm(queue_id, context.now) == Some(Harm::Declined);
+    let keeps_declining = |context: &Context<'_>| {
+        context.shard().buffer.verdict(queue_id, context.now) == Verdict::Harmed(Harm::Declined)
+    };
     let may_become_harmed = taken.slot.is_declined && !keeps_declining(context);
     let declined = may_become_harmed.then(|| Arc::clone(&taken.slot.entry));
 

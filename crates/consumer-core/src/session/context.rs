@@ -20,11 +20,11 @@ use crate::model::lease::{Lease, Phase};
 use crate::model::retry::Attempts;
 use crate::model::settings::Settings;
 use crate::model::stored_attempts::StoredAttempts;
-use crate::schedule::Shard;
+use crate::schedule::{Shard, Verdict};
 use crate::shared::attempt::Rules;
 use crate::shared::evidence::ProcessMessage;
 use crate::shared::process::Process;
-use crate::shared::recent_keys::RecentKey;
+use crate::shared::recent_keys::{LatestDeadLetter, RecentKey};
 use crate::shared::step::{Shared, Step};
 
 /// A request whose answer the session waits for.
@@ -70,8 +70,15 @@ pub(crate) struct SessionState {
 
 impl SessionState {
     /// Returns whether the session has read a message as a new one, rather than claimed it.
-    pub(crate) fn has_read(&self, entry: &Entry) -> bool {
+    fn has_read(&self, entry: &Entry) -> bool {
         self.first_read.is_some_and(|first| entry.position >= first)
+    }
+
+    /// Returns whether a message's first call makes its key recent.
+    ///
+    /// The message of a failed key has done that when it was read, which can be hours before its call.
+    pub(crate) fn counts_first_call(&self, entry: &Entry) -> bool {
+        self.lease.is_owned() && self.has_read(entry) && !self.failed_keys.has_key_of(entry)
     }
 
     pub(super) fn new(id: SessionId, index: u32, lease: Lease, fence: Fence, now: Duration) -> Self {
@@ -145,8 +152,10 @@ impl<'a> Context<'a> {
     pub(super) fn note_read(&mut self, entry: &Entry) {
         self.session.first_read.get_or_insert(entry.position);
         let buffer = &self.consumer.scheduler.shard(self.session.id.shard).buffer;
-        // A tenant's message can be read long before its turn, and would look healthy until then.
-        if !buffer.has_tenant(entry.key()) || buffer.harm(buffer.queue_id(entry.key()), self.now).is_some() {
+        // Any other key becomes recent with its call. It can wait long for that, and would look healthy.
+        let is_behind_setback = buffer.has_blocked_messages()
+            && buffer.verdict(buffer.queue_id(entry.key()), self.now) != Verdict::Unharmed;
+        if is_behind_setback || self.session.failed_keys.has_key_of(entry) {
             self.make_recent(entry);
         }
     }
@@ -154,8 +163,10 @@ impl<'a> Context<'a> {
     /// Notes for the reports that a message was handled.
     pub(crate) fn note_success(&mut self, entry: &Entry) {
         self.session.failed_keys.add_success(entry);
+        self.consumer.recent_keys.results.add_success();
+        let now = self.now;
         if let Some(key) = self.make_recent(entry) {
-            key.dead_lettered_at = None;
+            key.add_success(now);
         }
     }
 
@@ -177,15 +188,16 @@ impl<'a> Context<'a> {
 
     /// Notes for the reports that a message was given up after its failures.
     pub(super) fn note_dead_letter(&mut self, entry: &Entry) {
+        self.consumer.recent_keys.results.add_dead_letter();
         if let Some(key) = self.consumer.recent_keys.get_mut(self.session.id.shard, entry) {
-            key.dead_lettered_at = Some(self.now);
+            key.dead_letter = LatestDeadLetter::Last { at: self.now };
         }
     }
 
     /// Notes for the reports that an operator has dealt with a key, so that its dead letters no longer count.
     pub(super) fn note_skip(&mut self, entry: &Entry) {
         if let Some(key) = self.consumer.recent_keys.get_mut(self.session.id.shard, entry) {
-            key.dead_lettered_at = None;
+            key.dead_letter = LatestDeadLetter::None;
         }
     }
 

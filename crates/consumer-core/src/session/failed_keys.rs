@@ -35,6 +35,10 @@ impl FailedKeys {
         }
     }
 
+    pub(super) fn has_key_of(&self, entry: &Entry) -> bool {
+        !self.keys.is_empty() && self.contains(entry.key().map(key_hash))
+    }
+
     pub(super) fn contains(&self, hash: KeyHash) -> bool {
         self.keys.contains(&hash)
     }

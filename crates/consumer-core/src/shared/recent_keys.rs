@@ -2,7 +2,7 @@
 //!
 //! Some keys of a large service are always failing, and at night their retries may be the only calls. So a
 //! key becomes *recent* with a new message or a new result, and never with a retry. Its queue knows whether
-//! it is harmed. The new message of a tenant counts from its first call, because the reader runs far ahead.
+//! it is harmed. A new message counts from its first call, because the reader can run far ahead.
 //!
 //! Among many keys, only those with the lowest hashes are watched. Most messages then cost only that hash.
 
@@ -16,7 +16,7 @@ use rsc_protocol::pending::HarmedKeys;
 
 use crate::model::entry::Entry;
 use crate::model::ids::ShardId;
-use crate::schedule::{HARMED_AFTER, Harm, QueueId, Scheduler};
+use crate::schedule::{HARMED_AFTER, Harm, QueueId, Scheduler, Verdict};
 
 /// How long a key counts, once it has had the time to become harmed. It is less than the minute for which an
 /// error has to last to page, so that a single burst of failures amid healthy traffic does not.
@@ -33,6 +33,55 @@ const FEW_KEYS: usize = MAX_KEYS / 4;
 const DEAD_LETTER_COUNTS_FOR: Duration = Duration::from_secs(15 * 60);
 /// The reports of all shards share one count for this long.
 const COUNT_INTERVAL: Duration = Duration::from_secs(1);
+/// A finished message loses half of its weight in this time, so that a burst of dead letters does not page.
+const RESULT_HALF_LIFE: Duration = Duration::from_secs(10);
+
+/// A key's latest dead letter.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum LatestDeadLetter {
+    None,
+    /// It is the key's last finished message.
+    Last {
+        at: Duration,
+    },
+    /// A later message of the key has succeeded.
+    BeforeSuccess {
+        at: Duration,
+    },
+}
+
+/// The weights of the messages that a consumer has finished lately.
+#[derive(Debug, Default)]
+pub(crate) struct RecentResults {
+    finished: f64,
+    dead_lettered: f64,
+}
+
+impl RecentResults {
+    pub(crate) fn add_success(&mut self) {
+        self.finished += 1.0;
+    }
+
+    pub(crate) fn add_dead_letter(&mut self) {
+        self.finished += 1.0;
+        self.dead_lettered += 1.0;
+    }
+
+    /// Lets one [`COUNT_INTERVAL`] pass. With thin traffic, the weight of [`MIN_KEYS`] messages stays.
+    fn age(&mut self) {
+        let min_weight = MIN_KEYS as f64;
+        if self.finished > min_weight {
+            let by_time = 0.5_f64.powf(COUNT_INTERVAL.div_duration_f64(RESULT_HALF_LIFE));
+            let factor = by_time.max(min_weight / self.finished);
+            self.finished *= factor;
+            self.dead_lettered *= factor;
+        }
+    }
+
+    fn dead_letter_share(&self) -> f64 {
+        self.dead_lettered / self.finished.max(1.0)
+    }
+}
 
 #[derive(Debug)]
 pub(crate) struct RecentKey {
@@ -41,11 +90,26 @@ pub(crate) struct RecentKey {
     queue_id: QueueId,
     first_seen_at: Duration,
     last_seen_at: Duration,
-    /// Present if its last finished message is a dead letter.
-    pub(crate) dead_lettered_at: Option<Duration>,
+    pub(crate) dead_letter: LatestDeadLetter,
 }
 
 impl RecentKey {
+    pub(crate) fn add_success(&mut self, now: Duration) {
+        if let LatestDeadLetter::Last { at } | LatestDeadLetter::BeforeSuccess { at } = self.dead_letter {
+            let is_recent = now < at + HARMED_AFTER + COUNTS_FOR;
+            self.dead_letter =
+                if is_recent { LatestDeadLetter::BeforeSuccess { at } } else { LatestDeadLetter::None };
+        }
+    }
+
+    fn verdict(&self, scheduler: &Scheduler, now: Duration) -> Verdict {
+        match self.queue_id {
+            Some(_) => scheduler.shard(self.shard).buffer.verdict(self.queue_id, now),
+            // A message without a key holds up its shard, which the report says in another way.
+            None => Verdict::Unharmed,
+        }
+    }
+
     fn has_expired(&self, now: Duration) -> bool {
         now >= self.last_seen_at + HARMED_AFTER + COUNTS_FOR
     }
@@ -62,6 +126,7 @@ pub(crate) struct RecentKeys {
     keys: HashMap<u64, RecentKey>,
     /// A key is watched if its hash begins with at least this many zero bits.
     zero_bits: u32,
+    pub(crate) results: RecentResults,
     /// The last count, for the shards that have a harmed key.
     harmed: HashMap<ShardId, HarmedKeys>,
     next_count_at: Duration,
@@ -89,7 +154,7 @@ impl RecentKeys {
             queue_id: scheduler.shard(shard).buffer.queue_id(entry.key()),
             first_seen_at: now,
             last_seen_at: now,
-            dead_lettered_at: None,
+            dead_letter: LatestDeadLetter::None,
         });
         key.last_seen_at = now;
         Some(key)
@@ -121,23 +186,53 @@ impl RecentKeys {
         }
         self.next_count_at = now + COUNT_INTERVAL;
         self.forget_old_keys(now);
-        self.harmed.clear();
-        let counted = select(&self.keys, now);
-        let unharmed = HarmedKeys { out_of: counted.len() as u32, ..HarmedKeys::default() };
-        for key in counted {
-            // A message without a key holds up its shard, which the report says in another way.
-            let harm = key.queue_id.and_then(|_| scheduler.shard(key.shard).buffer.harm(key.queue_id, now));
-            let is_dead_lettered = key.dead_lettered_at.is_some_and(|at| now < at + DEAD_LETTER_COUNTS_FOR);
-            if harm.is_none() && !is_dead_lettered {
-                continue;
+        self.results.age();
+        self.harmed = self.count(scheduler, now);
+    }
+
+    fn count(&self, scheduler: &Scheduler, now: Duration) -> HashMap<ShardId, HarmedKeys> {
+        let mut harmed: HashMap<ShardId, HarmedKeys> = HashMap::default();
+        let mut out_of = 0;
+        let mut presumed_failing = self.keys_expected_to_fail(scheduler, now);
+        let mut shards_of_recovered = Vec::new();
+        let still_counts = |at: Duration| now < at + DEAD_LETTER_COUNTS_FOR;
+        for key in select(&self.keys, now) {
+            match (key.verdict(scheduler, now), key.dead_letter) {
+                (Verdict::Harmed(Harm::Failing), _) => harmed.entry(key.shard).or_default().failing += 1,
+                (Verdict::Harmed(Harm::Declined), _) => harmed.entry(key.shard).or_default().declined += 1,
+                (_, LatestDeadLetter::Last { at }) if still_counts(at) => {
+                    harmed.entry(key.shard).or_default().dead_lettered += 1;
+                }
+                (Verdict::RetryOutstanding, _) if presumed_failing > 0 => {
+                    presumed_failing -= 1;
+                    harmed.entry(key.shard).or_default().failing += 1;
+                }
+                (Verdict::RetryOutstanding | Verdict::Unknown, _) => continue,
+                (_, LatestDeadLetter::BeforeSuccess { at }) if still_counts(at) => {
+                    shards_of_recovered.push(key.shard)
+                }
+                (Verdict::Unharmed | Verdict::BeginsToFail, _) => {}
             }
-            let harmed = self.harmed.entry(key.shard).or_insert(unharmed);
-            match harm {
-                Some(Harm::Failing) => harmed.failing += 1,
-                Some(Harm::Declined) => harmed.declined += 1,
-                None => harmed.dead_lettered += 1,
-            }
+            out_of += 1;
         }
+
+        // Every busy key has a dead letter now and then, so the keys that have succeeded since count only up to
+        // the dead letters' share of all messages.
+        let limit = (self.results.dead_letter_share() * f64::from(out_of)) as usize;
+        let counted: usize = harmed.values().map(|keys| keys.dead_lettered as usize).sum();
+        for shard in shards_of_recovered.into_iter().take(limit.saturating_sub(counted)) {
+            harmed.entry(shard).or_default().dead_lettered += 1;
+        }
+        harmed.values_mut().for_each(|keys| keys.out_of = out_of);
+        harmed
+    }
+
+    /// Returns how many keys begin to fail within [`COUNTS_FOR`], at the current rate.
+    ///
+    /// Retries wait for a handler both in an outage and after it, but only in an outage do further keys fail.
+    fn keys_expected_to_fail(&self, scheduler: &Scheduler, now: Duration) -> u64 {
+        let beginning = self.keys.values().filter(|key| key.verdict(scheduler, now) == Verdict::BeginsToFail);
+        beginning.count() as u64 * COUNTS_FOR.as_secs() / HARMED_AFTER.as_secs()
     }
 
     /// Forgets the expired keys, except those that may be needed to make up [`MIN_KEYS`].
@@ -160,15 +255,16 @@ impl RecentKeys {
 }
 
 /// Returns the keys that count, and a random choice of the others if those are fewer than [`MIN_KEYS`].
-fn select(keys: &HashMap<u64, RecentKey>, now: Duration) -> Vec<&RecentKey> {
-    let (mut selected, mut others): (Vec<_>, Vec<_>) = keys.iter().partition(|(_, key)| key.counts(now));
-    if selected.len() < MIN_KEYS {
-        // The first bits of a hash depend on how many keys were being watched.
-        others.sort_unstable_by_key(|(hash, _)| hash.reverse_bits());
-        others.truncate(MIN_KEYS - selected.len());
-        selected.append(&mut others);
-    }
-    selected.into_iter().map(|(_, key)| key).collect()
+///
+/// Their order is random, but the same in each count.
+fn select(keys: &HashMap<u64, RecentKey>, now: Duration) -> impl Iterator<Item = &RecentKey> {
+    let mut shuffled = Vec::from_iter(keys);
+    // The first bits of a hash depend on how many keys were being watched.
+    shuffled.sort_unstable_by_key(|(hash, _)| hash.reverse_bits());
+    let (counting, others): (Vec<_>, Vec<_>) =
+        shuffled.into_iter().map(|(_, key)| key).partition(|key| key.counts(now));
+    let missing = MIN_KEYS.saturating_sub(counting.len());
+    counting.into_iter().chain(others.into_iter().take(missing))
 }
 
 /// Hashes a message's key. A message without one counts as a key of its own.

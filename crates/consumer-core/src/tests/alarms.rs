@@ -28,13 +28,17 @@ fn count_taken_lines(actions: &[Action]) -> usize {
 }
 
 #[test]
-fn failing_key_is_harmed_after_thirty_seconds_and_until_it_succeeds() {
+fn key_that_fails_again_after_thirty_seconds_is_harmed_until_it_succeeds() {
     let mut world = World::default();
     let consumer = world.start("ab");
     world.fail(consumer);
     world.end_next(consumer, &Outcome::Handled);
     world.wait(consumer, 25 * SECOND);
+    world.fail(consumer);
+    world.wait(consumer, 10 * SECOND);
     assert_eq!(world.settled_report(consumer).harmed, None);
+    world.fail(consumer);
+    world.wait(consumer, 10 * SECOND);
     let expected = HarmedKeys { failing: 1, out_of: 2, ..HarmedKeys::default() };
     assert_eq!(world.settled_report(consumer).harmed, Some(expected));
     world.end_next(consumer, &Outcome::Handled);
@@ -137,12 +141,13 @@ fn failure_is_known_before_the_next_report() {
 }
 
 #[test]
-fn keys_of_a_flood_are_recent_only_from_their_first_call() {
-    let mut world = World { has_tenant: true, ..World::default() };
-    let consumer = world.start(&String::from_iter(('\u{100}'..).take(300)));
-    world.wait(consumer, 80 * SECOND);
-    (0..12).for_each(|_| world.fail(consumer));
-    world.wait(consumer, 30 * SECOND);
-    let expected = HarmedKeys { failing: 12, out_of: 12, ..HarmedKeys::default() };
-    assert_eq!(world.settled_report(consumer).harmed, Some(expected));
+fn keys_are_recent_only_from_their_first_call() {
+    for has_tenant in [false, true] {
+        let mut world = World { has_tenant, max_deliveries: Some(1), ..World::default() };
+        let consumer = world.start(&String::from_iter(('\u{100}'..).take(300)));
+        (0..12).for_each(|_| world.fail(consumer));
+        world.wait(consumer, 30 * SECOND);
+        let expected = HarmedKeys { dead_lettered: 12, out_of: 12, ..HarmedKeys::default() };
+        assert_eq!(world.settled_report(consumer).harmed, Some(expected));
+    }
 }

@@ -16,7 +16,7 @@ use rsc_protocol::pending::{
 
 use super::index::{Counted, PageChange, Row, RowId};
 use super::{Arrival, Buffer, QueueId};
-use crate::schedule::history::Harm;
+use crate::schedule::history::{Harm, Verdict};
 use crate::schedule::key_queue::KeyQueue;
 use crate::schedule::key_state::{HeldBy, KeyState, LastAttempt, Wait};
 use crate::schedule::slot::FailedMessage;
@@ -168,14 +168,14 @@ impl Buffer {
         RetriedMessages { messages, next: others.next().map_or(EntryId::MIN, |(id, _)| id) }
     }
 
-    /// Returns why a key is harmed, if it is. It does not depend on the index.
-    pub(crate) fn harm(&self, queue_id: QueueId, now: Duration) -> Option<Harm> {
-        self.queues.get(&queue_id)?.harm(now)
+    /// Judges whether a key is harmed. It does not depend on the index.
+    pub(crate) fn verdict(&self, queue_id: QueueId, now: Duration) -> Verdict {
+        self.queues.get(&queue_id).map_or(Verdict::Unharmed, |queue| queue.verdict(now))
     }
 
-    fn harm_of_oldest_blocked(&self, now: Duration) -> Option<Harm> {
+    fn verdict_of_oldest_blocked(&self, now: Duration) -> Option<Verdict> {
         let (_, row_id) = self.index.blocked_from(EntryId::MIN).next()?;
-        self.queue_for_row(row_id)?.harm(now)
+        Some(self.queue_for_row(row_id)?.verdict(now))
     }
 
     /// Returns whether any message waits for a blocked key.
@@ -199,7 +199,7 @@ impl Buffer {
             held_keys: self.index.held_keys(),
             failing: self.index.failing_keys(now),
             blocked: self.index.blocked_messages(),
-            keeps_declining: self.harm_of_oldest_blocked(now) == Some(Harm::Declined),
+            keeps_declining: self.verdict_of_oldest_blocked(now) == Some(Verdict::Harmed(Harm::Declined)),
             catching_up_id: self.index.oldest_catching_up(),
             queued_id: deferred.chain(self.index.oldest_queued()).min(),
             keys: rows.into_iter().map(|(row_id, row)| self.to_key_report(row_id, row, now)).collect(),

@@ -149,10 +149,6 @@ impl Tenants {
 }
 
 impl Buffer {
-    pub(crate) fn has_tenant(&self, key: Option<&[u8]>) -> bool {
-        self.tenants.id_of(key).is_some()
-    }
-
     /// Describes the tenants with the most waiting messages, if any has a backlog.
     pub(crate) fn tenant_report(&self) -> Option<TenantReport> {
         let separator = self.tenants.separator.clone()?;

@@ -147,6 +147,58 @@ fn dead_letters_for_half_of_the_messages_page() {
 }
 
 #[test]
+fn dead_letter_for_the_first_event_of_every_order_pages() {
+    for (rate, gap) in [(1.0, MILLISECOND), (10.0, MILLISECOND), (5.0, seconds(20))] {
+        let first = steady(rate, START..END, |number| Message::failing(KEYS + number));
+        let second =
+            first.iter().map(|first| Message { published_at: first.published_at + gap, ..usual(first.key) });
+        assert_pages(Failing, &dead_lettering(), &[second.collect(), first].concat());
+    }
+}
+
+#[test]
+fn occasional_dead_letters_of_long_lived_keys_are_no_error() {
+    for keys in [100, KEYS] {
+        let message = |number| {
+            let message = Message::healthy(random(number) % keys, MILLISECOND);
+            if number % 33 == 32 { failing(message) } else { message }
+        };
+        let mut group = Group::start(&dead_lettering(), &steady(30.0, 0..900, message));
+        group.run_until(1_000);
+        assert_eq!(group.errors, []);
+    }
+}
+
+#[test]
+fn outage_pages_although_most_keys_wait_for_their_first_call() {
+    let mut options = in_batches();
+    options.settings.key_batch_size = Some(100);
+    let slow = |key: usize| Message::healthy(key * MEMBERS, 800 * MILLISECOND);
+    for keys in [KEYS, usize::MAX] {
+        let messages = steady(120.0, START..END, |number| failing(slow(random(number) % keys)));
+        assert_pages(Failing, &options, &[traffic(10.0, START, unchanged), messages].concat());
+    }
+    let messages = steady(120.0, START..END, |number| declined(slow(number)));
+    let mut group = Group::start(&options, &[traffic(10.0, START, unchanged), messages].concat());
+    group.run_until(END);
+    assert!(group.is_paging(), "{:?}", group.errors);
+}
+
+#[test]
+fn long_jobs_that_have_failed_once_do_not_page_while_they_wait_or_run() {
+    let options = Options::with(|settings| settings.stalled_after = seconds(300));
+    let job = |number| Message {
+        first_end: (number < 16 * MEMBERS).then_some(End::Failure),
+        ..Message::healthy(KEYS + number, seconds(170))
+    };
+    let jobs = steady(32.0 * MEMBERS as f64, 0..1, job);
+    let always_failing = steady(0.1, 1..800, |number| Message::failing(number % 5));
+    let mut group = Group::start(&options, &[jobs, always_failing].concat());
+    group.run_until(800);
+    assert_eq!(group.first_page(), None, "{:?}", group.errors);
+}
+
+#[test]
 fn one_broken_consumer_pages() {
     for rate in RATES {
         assert_pages(
