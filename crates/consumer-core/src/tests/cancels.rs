@@ -23,7 +23,7 @@ impl World {
         actions.iter().filter(|action| matches!(action, Action::Cancel(_, Cancellation::Requested))).count()
     }
 
-    fn start_batch(&mut self, consumer: usize, kind: CallKind) -> Vec<Delivered> {
+    pub(super) fn start_batch(&mut self, consumer: usize, kind: CallKind) -> Vec<Delivered> {
         let limits = BatchLimits { messages: 10, per_key: 10 };
         let mut actions = self.handle(consumer, Event::HandlerFree { limits, kind, has_waited: false });
         if let Some(call) = prepared(&actions) {

@@ -89,6 +89,22 @@ fn report_has_the_oldest_waiting_message_whose_key_is_not_listed() {
 }
 
 #[test]
+fn message_counts_as_waiting_while_its_failed_batch_runs_again() {
+    let mut world = World::default();
+    let consumer = world.start("aaaaa");
+    let outcome = &Outcome::Failed { error: "failed".into(), kind: FailureKind::Error };
+    for expected in [None, Some(id(1)), Some(id(1))] {
+        let batch = world.start_batch(consumer, CallKind::Handler);
+        let messages = &Vec::from_iter(batch.iter().map(|message| message.ticket));
+        assert!(messages.len() > 1);
+        world.wait(consumer, SECOND);
+        let report = ShardReport::decode(world.consumers[&consumer].report.as_bytes()).unwrap();
+        assert_eq!(report.unlisted_id, expected);
+        world.handle(consumer, Event::CallEnded { messages, outcome });
+    }
+}
+
+#[test]
 fn blocked_shard_says_nothing_about_its_other_keys() {
     let mut world = World { order: Order::Shard, ..World::default() };
     let consumer = world.start("aba");

@@ -264,10 +264,12 @@ impl Buffer {
     }
 
     /// Returns the first message of each queue that waits for its turn and is not listed, the oldest first.
+    ///
+    /// A message still waits during a repeated call, because a failing batch is halved in many short ones.
     pub(super) fn unlisted_queues(&self) -> impl Iterator<Item = (EntryId, RowId)> {
-        let is_in_call =
-            |row_id| queue_of_row(&row_id).is_some_and(|queue_id| self.in_call.contains(&queue_id));
-        self.index.unlisted().filter(move |(_, row_id)| !is_in_call(*row_id))
+        self.index
+            .unlisted()
+            .filter(|(_, row_id)| !self.queue_for_row(*row_id).is_some_and(KeyQueue::is_in_first_call))
     }
 
     /// Returns the oldest of the waiting messages that are not sorted by key.
