@@ -15,13 +15,13 @@ const MAX_SEEDS: usize = 800;
 type Case = (&'static str, &'static str, FaultMix, u64);
 
 const RESIZE_CASES: &[Case] = &[
-    ("RemovedShardsNotDrained", "", NoFaults, 1),
+    ("RemovedShardsNotDrained", "", NoFaults, 0),
     ("ActivatedUnprovisioned", "", NoFaults, 1),
     ("CacheLeaseIgnored", "", NoFaults, 1),
     ("CountsNotCompared", "", Rollback, 75),
     ("MissingGroupIsDone", "", NoFaults, 28),
     ("GroupCreatedDuringMigration", "", NoFaults, 63),
-    ("LagInsteadOfRange", "", NoFaults, 1),
+    ("LagInsteadOfRange", "", NoFaults, 2),
     ("DanglingEntriesCounted", "", Crash, 39),
     ("DeletedWithoutCheck", "", NoFaults, 456),
     ("StaleDrainCheckUsed", "", NoFaults, 26),
@@ -29,9 +29,9 @@ const RESIZE_CASES: &[Case] = &[
 ];
 
 const ROUTING_LEASE_CASES: &[Case] = &[
-    ("RoutingFromMemory", "", Network, 42),
+    ("RoutingFromMemory", "", Network, 52),
     ("ProducerLeaseFromReceipt", "", Network, 269),
-    ("PublishedAfterLease", "", Network, 641),
+    ("PublishedAfterLease", "", Network, 154),
     ("LateDeletion", "", Network, 112),
     ("NoPublishMargin", "", Network, 766),
 ];
