@@ -108,7 +108,7 @@ pub struct HarmedKeys {
     pub failing: u32,
     /// The keys whose message keeps being declined.
     pub declined: u32,
-    /// The other keys whose last finished message is a dead letter.
+    /// The other keys that a recent dead letter harms.
     pub dead_lettered: u32,
     /// All recent keys, harmed or not, in all shards of the owner.
     pub out_of: u32,
