@@ -38,12 +38,6 @@ pub(crate) struct Outcome {
 }
 
 impl LoadConnection {
-    /// Makes all members release their shards and leave.
-    pub(crate) async fn leave(mut self) -> Result<()> {
-        self.members.iter_mut().for_each(Member::leave);
-        self.round().await.map(drop)
-    }
-
     pub(crate) async fn open(port: u16, authorization: Option<&str>, members: Vec<Member>) -> Result<Self> {
         let connection = Connection::open(port, authorization).await?;
         Ok(LoadConnection {

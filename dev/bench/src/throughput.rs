@@ -96,8 +96,6 @@ pub(crate) struct Measurement {
 pub(crate) struct Testbed {
     pub(crate) deployment: Deployment,
     pub(crate) connections: Vec<LoadConnection>,
-    /// The `Authorization` header for heartbeats.
-    pub(crate) authorization: String,
 }
 
 impl Testbed {
@@ -118,7 +116,7 @@ impl Testbed {
             }
         }
         let (connections, _rounds) = load::settle(connections).await?;
-        Ok(Testbed { deployment, connections, authorization })
+        Ok(Testbed { deployment, connections })
     }
 
     /// Sends heartbeats, of which the fraction `changing` changes metadata.

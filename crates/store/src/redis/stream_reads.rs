@@ -299,11 +299,6 @@ fn parse_group_view(value: Value) -> Result<GroupView, StoreError> {
     })
 }
 
-fn parse_message(value: Value) -> Result<StreamMessage, StoreError> {
-    let [id, fields] = row(value)?;
-    Ok(StreamMessage { id: parse_id(id)?, fields: parse_fields(fields)?, omitted_bytes: None })
-}
-
 fn parse_fields(fields: Value) -> Result<Vec<Field>, StoreError> {
     let fields: Vec<Vec<u8>> = list(fields)?.into_iter().map(bytes).collect::<Result<_, _>>()?;
     if !fields.len().is_multiple_of(2) {
