@@ -31,8 +31,12 @@ use world::World;
 
 /// How far the wall clock is ahead of the monotonic one.
 fn wall_us() -> u64 {
-    let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
-    u64::try_from(wall.as_micros()).unwrap() - monotonic_us()
+    let measure = || {
+        let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
+        u64::try_from(wall.as_micros()).unwrap() - monotonic_us()
+    };
+    // A thread that is preempted between the two readings measures too little.
+    std::iter::repeat_with(measure).take(10).max().unwrap()
 }
 
 /// Runs the plan, prints the report, and panics on any violation.
