@@ -63,10 +63,10 @@ const LARGE_RUN_CASES: &[Case] = &[("FewKeysHeld", "other-keys-finish", NoFaults
 const RETAINED_KEY_CASES: &[Case] = &[
     ("RecordsIgnored", "one-handler", Network, 1_005),
     ("ExpiryIgnoresStamp", "one-handler", NoFaults, 1_010),
-    ("WillFreesAnyRecord", "one-handler", NoFaults, 1_003),
+    ("WillFreesAnyRecord", "one-handler", NoFaults, 1_034),
     ("RecordLeaseFromReply", "one-handler", Network, 1_071),
     ("KeyFreedBeforeClaim", "key-order", Network, 1_003),
-    ("ReleasedBeforeStore", "one-handler", Network, 1_026),
+    ("ReleasedBeforeStore", "one-handler", Network, 1_022),
     ("SeekIgnoresRecords", "seek-when-free", NoFaults, 1_011),
 ];
 
