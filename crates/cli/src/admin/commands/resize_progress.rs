@@ -38,7 +38,8 @@ impl Progress {
             .filter_map(|group| Some((group, group.problems.iter().find(|problem| can_block(problem))?)))
             .min_by_key(|(_, problem)| problem.severity)
             .map(|(group, problem)| {
-                headline(&format!("{}/{}: ", group.stream_prefix, group.consumer_group), problem)
+                let prefix = format!("{}/{}: ", group.stream_prefix, group.consumer_group);
+                format!("{}. {}", headline(&prefix, problem), escaped(&problem.detail))
             });
         self.show_line(describe_remaining(status, local_time()), blocker);
     }
