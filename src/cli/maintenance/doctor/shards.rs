@@ -71,7 +71,7 @@ pub(super) async fn check(
     }
     if report.is_clean_since(mark) {
         let message = format!(
-            "{}, {}: all streams and consumer groups exist, and removed shards are drained",
+            "{}, {}: all streams and consumer groups exist, and no messages are stranded",
             count(streams.len(), "stream"),
             count(shards, "shard")
         );
