@@ -157,34 +157,6 @@ fn dead_letter_for_the_first_event_of_every_order_pages() {
 }
 
 #[test]
-fn occasional_dead_letters_of_long_lived_keys_are_no_error() {
-    for keys in [100, KEYS] {
-        let message = |number| {
-            let message = Message::healthy(random(number) % keys, MILLISECOND);
-            if number % 33 == 32 { failing(message) } else { message }
-        };
-        let mut group = Group::start(&dead_lettering(), &steady(30.0, 0..900, message));
-        group.run_until(1_000);
-        assert_eq!(group.errors, []);
-    }
-}
-
-#[test]
-fn outage_pages_although_most_keys_wait_for_their_first_call() {
-    let mut options = in_batches();
-    options.settings.key_batch_size = Some(100);
-    let slow = |key: usize| Message::healthy(key * MEMBERS, 800 * MILLISECOND);
-    for keys in [KEYS, usize::MAX] {
-        let messages = steady(120.0, START..END, |number| failing(slow(random(number) % keys)));
-        assert_pages(Failing, &options, &[traffic(10.0, START, unchanged), messages].concat());
-    }
-    let messages = steady(120.0, START..END, |number| declined(slow(number)));
-    let mut group = Group::start(&options, &[traffic(10.0, START, unchanged), messages].concat());
-    group.run_until(END);
-    assert!(group.is_paging(), "{:?}", group.errors);
-}
-
-#[test]
 fn long_jobs_that_have_failed_once_do_not_page_while_they_wait_or_run() {
     let options = Options::with(|settings| settings.stalled_after = seconds(300));
     let job = |number| Message {
@@ -341,5 +313,37 @@ fn key_that_falls_further_behind_is_lag_even_between_bursts_and_beside_a_shrinki
             let age = group.run_until(time).oldest_unpaused_age_ms / 1_000;
             assert!((400..800).contains(&age), "{age} s in second {time}");
         }
+    }
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn occasional_dead_letters_of_long_lived_keys_are_no_error() {
+        for keys in [100, KEYS] {
+            let message = |number| {
+                let message = Message::healthy(random(number) % keys, MILLISECOND);
+                if number % 33 == 32 { failing(message) } else { message }
+            };
+            let mut group = Group::start(&dead_lettering(), &steady(30.0, 0..900, message));
+            group.run_until(1_000);
+            assert_eq!(group.errors, []);
+        }
+    }
+
+    #[test]
+    fn outage_pages_although_most_keys_wait_for_their_first_call() {
+        let mut options = in_batches();
+        options.settings.key_batch_size = Some(100);
+        let slow = |key: usize| Message::healthy(key * MEMBERS, 800 * MILLISECOND);
+        for keys in [KEYS, usize::MAX] {
+            let messages = steady(120.0, START..END, |number| failing(slow(random(number) % keys)));
+            assert_pages(Failing, &options, &[traffic(10.0, START, unchanged), messages].concat());
+        }
+        let messages = steady(120.0, START..END, |number| declined(slow(number)));
+        let mut group = Group::start(&options, &[traffic(10.0, START, unchanged), messages].concat());
+        group.run_until(END);
+        assert!(group.is_paging(), "{:?}", group.errors);
     }
 }
