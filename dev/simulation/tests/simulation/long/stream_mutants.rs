@@ -33,7 +33,7 @@ const ROUTING_LEASE_CASES: &[Case] = &[
     ("ProducerLeaseFromReceipt", "", Network, 269),
     ("PublishedAfterLease", "", Network, 154),
     ("LateDeletion", "", Network, 112),
-    ("NoPublishMargin", "", Network, 766),
+    ("NoPublishMargin", "", Network, 2_162),
 ];
 
 const KEY_ORDER_CASES: &[Case] = &[
