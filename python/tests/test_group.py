@@ -28,6 +28,8 @@ def test_group_acts_on_a_binary_key(deployment: Deployment) -> None:
         running(stream.consumer(retry_delay=300, max_retry_delay=300), fail),
     ):
         wait_until(lambda: group.key_status(KEY).state == "FAILING")
+        # The first report can be stored before the later messages have been read.
+        wait_until(lambda: group.key_status(KEY).waiting == 3)
         status = group.key_status(KEY)
         assert (status.waiting, status.last_error) == (3, "ValueError: the endpoint is down")
         assert status.oldest_published_at and status.next_attempt_at
