@@ -55,6 +55,8 @@ impl Scheduler {
         stats.in_txn = true;
         if let Some((at, version)) = stats.last_polled.take() {
             state.grace.on_polled(at, &version);
+            // Queries can no longer derive the extension from the poll's result.
+            stats.expiry_resumes_at = Some(state.grace.expiry_resumes_at());
         }
         drop(stats);
         let has_peer_committed = std::mem::take(&mut self.has_peer_committed);

@@ -36,11 +36,10 @@ async fn standby_reports_accurate_expiry_time() {
     active.kill();
     wait_until("the standby reports a as silent", async || {
         seen = assignments().await;
-        seen["problems"]
-            .as_array()
-            .unwrap()
-            .iter()
-            .any(|row| row["memberId"] == "a" && row["kind"] == "MEMBER_SILENT")
+        let mut problems = seen["problems"].as_array().unwrap().iter();
+        // During a tick, the standby cannot tell another instance's write from its own.
+        problems.any(|row| row["memberId"] == "a" && row["kind"] == "MEMBER_SILENT")
+            && seen["servedByOtherInstance"] == true
     })
     .await;
     let reported =
