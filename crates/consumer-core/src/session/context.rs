@@ -33,6 +33,7 @@ pub(super) struct InFlight {
     pub(super) id: RequestId,
     pub(super) task: Task,
     pub(super) needs_replicas: bool,
+    pub(super) reads_key_requests: bool,
     /// A copy of a [`Request::AsOwner`], which may have to be sent again.
     pub(super) as_owner: Option<(OwnerCheck, OwnerStep)>,
 }
@@ -109,6 +110,13 @@ impl SessionState {
 
     pub(super) fn is_waiting_for_redis(&self, task: Task) -> bool {
         self.requests.iter().any(|request| request.task == task)
+    }
+
+    /// Returns whether a task is reading the operators' requests.
+    ///
+    /// No other task may do so meanwhile. Its reply could arrive first, and be replaced by an older list.
+    pub(super) fn is_reading_key_requests(&self) -> bool {
+        self.requests.iter().any(|request| request.reads_key_requests)
     }
 }
 
@@ -296,7 +304,13 @@ impl<'a> Context<'a> {
             Request::AsOwner(check, step) => Some((check.clone(), step.clone())),
             _ => None,
         };
-        self.session.requests.push(InFlight { id, task, needs_replicas: request.needs_replicas(), as_owner });
+        self.session.requests.push(InFlight {
+            id,
+            task,
+            needs_replicas: request.needs_replicas(),
+            reads_key_requests: matches!(request, Request::ReadRequests { .. }),
+            as_owner,
+        });
         self.actions.push(Action::Send(id, Box::new(request)));
     }
 

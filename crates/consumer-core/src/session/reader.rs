@@ -312,7 +312,10 @@ impl Reader {
         // These need no room to read, because the messages that fill the buffer may be waiting for them.
         if self.has_taken_over && self.retained.ended().next().is_some() {
             // A message that was skipped while it was retained must not get another attempt.
-            return self.send(context, Request::ReadRequests { ended: Vec::new() }, State::ReadingRequests);
+            if !context.session.is_reading_key_requests() {
+                self.send(context, Request::ReadRequests { ended: Vec::new() }, State::ReadingRequests);
+            }
+            return;
         }
         if self.has_taken_over && self.retained.next_poll().is_some_and(|due| context.has_reached(due)) {
             if fence::may_raise_count(context) {

@@ -94,7 +94,10 @@ impl Reporter {
 
     /// Returns whether a round is due, and if so schedules the next one.
     fn begin_round(&self, context: &mut Context<'_>) -> bool {
-        if !matches!(self.state, State::Idle) || !context.has_reached(context.session.report_at) {
+        if !matches!(self.state, State::Idle)
+            || !context.has_reached(context.session.report_at)
+            || context.session.is_reading_key_requests()
+        {
             return false;
         }
         context.session.report_at = context.now + INTERVAL;
@@ -182,6 +185,11 @@ impl Reporter {
     }
 
     fn read_requests(&mut self, context: &mut Context<'_>, reader: &Reader, skipper: &Skipper) {
+        if context.session.is_reading_key_requests() {
+            // The round starts again when the reader has its answer.
+            context.session.report_at = context.now;
+            return;
+        }
         let shard = context.shard();
         // A drain forgets messages that are still pending.
         let has_seen = |id| context.lease().phase == Phase::Reading && reader.has_read_up_to(id);

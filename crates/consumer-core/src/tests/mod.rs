@@ -53,6 +53,8 @@ struct Fixture {
     key_list: KeyPages,
     /// The messages that a former owner has left pending.
     pending: Vec<PendingEntry>,
+    /// The keys that former owners have retained.
+    retained: RetainedKeys,
     /// The session of each read.
     reads: Vec<SessionId>,
     /// The session of each read of the operators' requests.
@@ -82,9 +84,10 @@ struct World {
     has_tenant: bool,
     /// Replaces the default of `max_buffer_bytes`.
     max_buffer_bytes: Option<usize>,
-    /// The key list and the pending messages that the next consumer finds in its shard.
+    /// The key list, the pending messages and the retained keys that the next consumer finds in its shard.
     key_list: KeyPages,
     pending: Vec<PendingEntry>,
+    retained: RetainedKeys,
     process: Process,
     consumers: BTreeMap<usize, Fixture>,
 }
@@ -120,6 +123,7 @@ impl World {
             requests: Vec::new(),
             key_list: std::mem::take(&mut self.key_list),
             pending: std::mem::take(&mut self.pending),
+            retained: std::mem::take(&mut self.retained),
             reads: Vec::new(),
             request_reads: Vec::new(),
             is_scan_held: false,
@@ -249,7 +253,7 @@ impl Fixture {
             Request::AsOwner(check, step) => {
                 self.owners.insert(session, format!("{}:{}", check.name, check.new_count));
                 match step {
-                    OwnerStep::TakeOver => Reply::Records(RetainedKeys::default()),
+                    OwnerStep::TakeOver | OwnerStep::PollRecords(_) => Reply::Records(self.retained.clone()),
                     OwnerStep::Acknowledge(ids) => {
                         self.acknowledged.extend(ids.iter().map(|id| id.milliseconds));
                         finished.extend(ids.iter());

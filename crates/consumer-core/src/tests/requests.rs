@@ -1,7 +1,9 @@
 //! The key list, and the requests of operators.
 
+use rsc_protocol::hash::key_hash;
 use rsc_protocol::key_list::{Coverage, ListedKey};
 use rsc_protocol::key_requests::{BacklogRequest, Disposal};
+use rsc_protocol::retained::{EndedKeys, Record, RetainedKey};
 
 use super::*;
 
@@ -17,7 +19,18 @@ fn skip_of(number: u64) -> KeyRequest {
     KeyRequest::Skip { id: id(number), requester: "test".to_owned() }
 }
 
+fn is_list_of_requests(answer: &Event<'_>) -> bool {
+    matches!(answer, Event::Answered(_, Ok(Reply::Requests(_))))
+}
+
 impl World {
+    fn pass_late_answers_in_reverse(&mut self, consumer: usize) {
+        let answers = std::mem::take(&mut self.consumers.get_mut(&consumer).unwrap().late_answers);
+        for answer in answers.into_iter().rev() {
+            self.handle(consumer, answer);
+        }
+    }
+
     /// Stores a request, and waits until the consumer has followed and dropped it, if it can.
     fn request(&mut self, consumer: usize, request: KeyRequest) {
         self.consumers.get_mut(&consumer).unwrap().requests.push(request);
@@ -226,6 +239,42 @@ fn skip_waits_for_an_overdue_call_of_an_earlier_session() {
     world.end(former, overdue, &Outcome::Handled);
     world.wait(next, 2 * SECOND);
     assert_eq!(world.consumers[&next].dead_letters, [[1]]);
+}
+
+#[test]
+fn late_list_of_requests_does_not_drop_the_skip_of_a_retained_message() {
+    let record = Record {
+        member_id: "old".to_owned(),
+        instance_id: None,
+        lease_ms: 60_000,
+        stamp: String::new(),
+        keys: vec![RetainedKey { key_hash: key_hash(b"a"), ids: vec![id(1)] }],
+        ended: EndedKeys::default(),
+    };
+    let mut world = World {
+        pending: vec![PendingEntry { id: id(1), consumer: "old:waiting".to_owned(), idle: 0, count: 0 }],
+        retained: RetainedKeys([("record".to_owned(), record)].into()),
+        ..World::default()
+    };
+    let consumer = world.start("ab");
+    // The running call of `b` keeps the reporter's rounds going. Its next read finds no request.
+    world.take(consumer, CallKind::Handler).unwrap();
+    world.consumers.get_mut(&consumer).unwrap().is_late =
+        |request| matches!(request, Request::ReadRequests { .. } | Request::LookUpPending(_));
+    while !world.consumers[&consumer].late_answers.iter().any(is_list_of_requests) {
+        world.pass_late_answers_in_reverse(consumer);
+        world.wait(consumer, SECOND);
+    }
+
+    let fixture = world.consumers.get_mut(&consumer).unwrap();
+    fixture.requests.push(skip_of(1));
+    fixture.retained = RetainedKeys::default();
+    for _ in 0..5 {
+        world.wait(consumer, SECOND / 2);
+        world.pass_late_answers_in_reverse(consumer);
+        assert_eq!(world.take(consumer, CallKind::Handler), None);
+    }
+    assert_eq!(world.consumers[&consumer].dead_letters, [[1]]);
 }
 
 #[test]

@@ -63,10 +63,7 @@ impl Buffer {
 
     /// Returns whether the buffer may have a message that `request` covers, or waits for one from a former owner.
     pub(crate) fn has_backlog(&self, request: &BacklogRequest) -> bool {
-        // An older list of requests can arrive after a newer one, and ends the search until the next read.
-        let is_searched_for = self.gate.backlog_requests_of(&request.key).contains(request);
-        !is_searched_for
-            || self.backlog_starts.get(&request.key).is_some_and(|start| *start <= request.last_id)
+        self.backlog_starts.get(&request.key).is_some_and(|start| *start <= request.last_id)
             || self.gate.is_retained(key_hash(&request.key))
     }
 
