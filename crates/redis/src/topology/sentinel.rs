@@ -6,10 +6,12 @@
 
 use std::collections::HashMap;
 use std::fmt;
+use std::panic::AssertUnwindSafe;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use parking_lot::Mutex;
@@ -286,7 +288,9 @@ impl Sentinels {
         loop {
             tokio::time::sleep(WATCH_INTERVAL).await;
             let (Some(sentinels), Some(_)) = (sentinels.upgrade(), master.upgrade()) else { return };
-            let elected = sentinels.master().await.map(Endpoint::Tcp);
+            // Without this task, writes would go on to a replaced master, so a panic must not end it.
+            let Ok(elected) = AssertUnwindSafe(sentinels.master()).catch_unwind().await else { continue };
+            let elected = elected.map(Endpoint::Tcp);
             let Some(node) = master.upgrade() else { return };
             let trusted = elected.as_ref().ok();
             let closed =

@@ -1,6 +1,6 @@
 //! The state of the consumer's group member, shared by its tasks.
 
-use std::panic::AssertUnwindSafe;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -172,20 +172,19 @@ impl Member {
         is_cancelled.then_some(Obstacle::Suspension)
     }
 
-    /// Waits until no key is retained.
+    /// Waits until no key is retained, or until a task has failed that may be needed to notice that.
     pub(crate) async fn handoffs_ended(&self) {
-        self.driver.wait_until(|core| !core.has_retained_keys()).await;
-    }
-
-    /// Waits until the member has terminated, and no key is retained. After a failed task, the end of a
-    /// retained key may never be noticed.
-    pub(crate) async fn work_ended(&self) -> Termination {
-        let termination = self.terminated().await;
         let mut changes = self.termination.subscribe();
         tokio::select! {
-            () = self.handoffs_ended() => {}
+            () = self.driver.wait_until(|core| !core.has_retained_keys()) => {}
             _ = changes.wait_for(|_| self.failed_task().is_some()) => {}
         }
+    }
+
+    /// Waits until the member has terminated, and its [handoffs](Self::handoffs_ended) have ended.
+    pub(crate) async fn work_ended(&self) -> Termination {
+        let termination = self.terminated().await;
+        self.handoffs_ended().await;
         termination
     }
 
@@ -230,9 +229,9 @@ impl Member {
         if has_ended || self.failed_task.set(task).is_err() {
             return;
         }
-        // The application hears of it first, because the cause may make the next steps panic too.
+        // The cause may make this panic too, and the application must hear of the failure anyway.
+        let _ = catch_unwind(AssertUnwindSafe(|| self.abort()));
         self.announce(Termination::Left);
-        self.abort();
         log!(
             error,
             self.context.group,
