@@ -33,7 +33,7 @@ const DEADLINE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 enum Pool {
     /// Every new connection.
     General,
-    /// Connections that have carried an authorized heartbeat, will or event subscription.
+    /// Connections that have carried an authorized heartbeat or will.
     Protected,
 }
 

@@ -558,3 +558,20 @@ fn key_watermark_lasts_while_responses_name_it_and_holds_only_its_keys() {
     heartbeat(9.0, Some(hash), Some(by_key.clone()));
     assert_eq!(heartbeat(12.0, None, None).1.admit(Some(b"free"), 11), Admission::ShardWaits);
 }
+
+#[test]
+fn member_keeps_its_shards_although_the_held_keys_never_arrive_in_time() {
+    let mut consumer = member(&[0]);
+    let mut downloads = 0;
+    for second in 1..=60 {
+        let now = at(f64::from(second));
+        let actions = consumer.handle(now, Event::Tick);
+        assert_eq!(abandoned(&actions), [0; 0], "after {second} s");
+        match sent(&actions) {
+            Some(request) if request.key_watermark_hash.is_some() => downloads += 1,
+            Some(request) => drop(consumer.handle(now, respond(&request, Status::Ok, 5, 10, &[0]))),
+            None => {}
+        }
+    }
+    assert!(downloads > 10, "{downloads}");
+}

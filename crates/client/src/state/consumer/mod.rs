@@ -532,6 +532,9 @@ impl ConsumerState {
         let left = self.lease.until().unwrap_or_default().saturating_sub(now + self.response_timeout() * 2);
         let wait = self.long_poll.max_wait(now, self.interval).min(left);
         let long_poll = self.phase == Phase::Member && self.failures == 0 && wait.as_millis() > 0;
+        // The held keys can be too many to arrive in time, so the last retries of a lease do without them.
+        let is_lease_at_risk = self.failures > 0 && left.is_zero();
+        let known_hash = self.watermarks.by_key().map_or("", KeyWatermark::hash);
         HeartbeatRequest {
             protocol_version: PROTOCOL_VERSION,
             request_id: format!("{}-{}", self.identity.instance_id, self.sequence),
@@ -549,7 +552,7 @@ impl ConsumerState {
             wait_ms: long_poll.then(|| u64::try_from(wait.as_millis()).unwrap_or_default()),
             has_will: None,
             watermark: Some(self.watermark().unwrap_or(0)),
-            key_watermark_hash: Some(self.watermarks.by_key().map_or("", KeyWatermark::hash).to_owned()),
+            key_watermark_hash: (!is_lease_at_risk).then(|| known_hash.to_owned()),
             rebalance_timeout_ms: self
                 .settings
                 .rebalance_timeout
