@@ -211,7 +211,9 @@ impl From<reqwest::Error> for TransportError {
     fn from(error: reqwest::Error) -> Self {
         let is_plaintext = error.url().is_some_and(|url| url.scheme() == "http");
         let host = error.url().and_then(Url::domain);
-        let slow_lookup = host.filter(|_| error.is_timeout()).and_then(dns::explain_timeout).map(Arc::new);
+        let timed_out_host = host.filter(|_| error.is_timeout());
+        let slow_lookup =
+            timed_out_host.and_then(|host| dns::explain_timeout(host, MAX_ADDRESS_AGE)).map(Arc::new);
         // The URL may contain secrets, which `Debug` would print.
         TransportError { error: Arc::new(error.without_url()), is_plaintext, slow_lookup }
     }

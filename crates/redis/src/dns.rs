@@ -35,6 +35,12 @@ struct Answer {
     received_at: Instant,
 }
 
+impl Host {
+    fn answer_within(&self, max_age: Duration) -> Option<Answer> {
+        self.answer.clone().filter(|answer| answer.received_at.elapsed() <= max_age)
+    }
+}
+
 struct Lookup {
     started_at: Instant,
     result: SetOnce<Result<Answer, LookupError>>,
@@ -63,8 +69,7 @@ pub async fn resolve(host: &str, port: u16, max_age: Duration) -> Result<Vec<Soc
     if let Ok(address) = host.trim_matches(['[', ']']).parse::<IpAddr>() {
         return Ok(vec![SocketAddr::new(address, port)]);
     }
-    let previous = with_host(host, |state| state.answer.clone());
-    let previous = previous.filter(|answer| answer.received_at.elapsed() <= max_age);
+    let previous = with_host(host, |state| state.answer_within(max_age));
     let lookup = join_or_start(host);
     let time_limit = match previous {
         Some(_) => SLOW_AFTER.saturating_sub(lookup.started_at.elapsed()),
@@ -78,10 +83,11 @@ pub async fn resolve(host: &str, port: u16, max_age: Duration) -> Result<Vec<Soc
     Ok(addresses)
 }
 
-/// Explains the timeout of a request to `host`, if its addresses are unknown and a lookup is running.
+/// Explains the timeout of a request to `host`, if [`resolve`] with this `max_age` has to wait for a lookup.
 #[must_use]
-pub fn explain_timeout(host: &str) -> Option<LookupError> {
-    let is_waiting = with_host(host, |state| state.running.is_some() && state.answer.is_none());
+pub fn explain_timeout(host: &str, max_age: Duration) -> Option<LookupError> {
+    let is_waiting =
+        with_host(host, |state| state.running.is_some() && state.answer_within(max_age).is_none());
     is_waiting.then(|| LookupError::new(host, io::ErrorKind::TimedOut))
 }
 
@@ -141,10 +147,13 @@ mod tests {
 
         start_slow_lookup();
         assert_eq!(resolve(HOST, 80, Duration::MAX).await.unwrap(), [address]);
-        assert!(explain_timeout(HOST).is_none());
+        assert!(explain_timeout(HOST, Duration::MAX).is_none());
         finish(HOST, Err(io::ErrorKind::NotFound.into()));
 
         start_slow_lookup();
-        assert_eq!(explain_timeout(HOST).unwrap().to_string(), "DNS lookup of slow.test failed: timed out");
+        assert_eq!(
+            explain_timeout(HOST, Duration::MAX).unwrap().to_string(),
+            "DNS lookup of slow.test failed: timed out"
+        );
     }
 }

@@ -5,7 +5,7 @@
 //! | Module | Contents |
 //! |---|---|
 //! | `wait`, `seed`, `fuzz` | Polling with a deadline; random and fuzzer input |
-//! | `os` | Child processes, ports and shifted clocks |
+//! | `os` | Child processes, ports, shifted clocks and slow DNS |
 //! | `proxy` | [`Proxy`], which injects network faults |
 //! | `redis` | [`RedisServer`], [`RedisCluster`] and [`RedisSentinel`] |
 //! | `http` | [`Api`] and other clients of the HTTP API |
@@ -48,6 +48,7 @@ pub use crate::http::web_server::start_web_server;
 pub use crate::os::child::ChildGuard;
 pub use crate::os::clock::ShiftedClock;
 pub use crate::os::ports::free_port;
+pub use crate::os::preload::slow_dns_library;
 pub use crate::proxy::{Hook, Interception, Proxy};
 pub use crate::redis::cluster::{Announced, ClusterSettings, RedisCluster};
 pub use crate::redis::sentinel::{RedisSentinel, SentinelSettings};

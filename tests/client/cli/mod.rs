@@ -11,4 +11,6 @@ pub(crate) mod fixture;
 mod produce;
 mod redis_login;
 #[cfg(target_os = "linux")]
+mod slow_dns;
+#[cfg(target_os = "linux")]
 mod will;

@@ -204,7 +204,10 @@ impl Redis {
         block: Duration,
     ) -> Result<Value, CommandError> {
         let max_silence = self.max_silence().map(|max_silence| max_silence + block);
-        let deadlines = Deadlines::from(self.deadline() + self.command_timeout + block);
+        // After a slow connect, the reply would come too late, and its timeout would close the new connection.
+        let send_by = self.deadline();
+        let send_within = || send_by.saturating_duration_since(Instant::now());
+        let deadlines = Deadlines::with_send_budget(&send_within, send_by + self.command_timeout + block);
         let deadlines = deadlines.with_max_silence(max_silence);
         let commands = std::slice::from_ref(command);
         let mut replies =

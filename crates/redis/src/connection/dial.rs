@@ -26,6 +26,9 @@ use crate::dns;
 use crate::error::{Cause, ErrorDetail, Hint, RedisClientError, ServerError, Setting, SettingNameStyle};
 use crate::values::text;
 
+/// An old DNS answer could lead to a server that has been replaced, but still accepts writes.
+pub(super) const MAX_ADDRESS_AGE: Duration = Duration::ZERO;
+
 /// Send queue capacity. The redis-rs default of 50 is too small when many groups share a
 /// connection.
 const MAX_QUEUED_REQUESTS: usize = 1024;
@@ -287,8 +290,7 @@ impl Dialer {
 
     async fn socket(&self, address: &Address) -> Result<TcpStream, RedisClientError> {
         let endpoint = Endpoint::Tcp(address.clone());
-        // An old answer could lead to a server that has been replaced, but still accepts writes.
-        let resolved = dns::resolve(&address.host, address.port, Duration::ZERO).await;
+        let resolved = dns::resolve(&address.host, address.port, MAX_ADDRESS_AGE).await;
         let addresses =
             resolved.map_err(|error| ErrorDetail::at(address, Cause::Lookup(error)).unavailable())?;
         self.step(&endpoint, socket::connect(&addresses, self.connect_timeout)).await

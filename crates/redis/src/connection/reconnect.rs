@@ -25,7 +25,7 @@ use rsc_protocol::backoff::jitter;
 use tokio::runtime::Handle;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::dial::{Dialer, Driver, Established};
+use super::dial::{Dialer, Driver, Established, MAX_ADDRESS_AGE};
 use super::socket::LastRead;
 use crate::config::address::{Address, Endpoint};
 use crate::dns;
@@ -475,7 +475,7 @@ impl Connection {
     /// Returns the error for a request whose time has run out while the connection was being opened.
     fn timed_out(&self) -> RedisClientError {
         if let Target::Server(Endpoint::Tcp(address)) = &self.target
-            && let Some(error) = dns::explain_timeout(&address.host)
+            && let Some(error) = dns::explain_timeout(&address.host, MAX_ADDRESS_AGE)
         {
             return self.unavailable(Cause::Lookup(error));
         }

@@ -53,6 +53,13 @@ impl RedisClientError {
         if let Cause::Replication(error) = &detail.cause { Some(error) } else { None }
     }
 
+    /// Returns whether no connection was ready in time. It may still open, for example after a slow lookup.
+    #[must_use]
+    pub fn is_connect_pending(&self) -> bool {
+        let Self::Unavailable(detail) = self else { return false };
+        matches!(detail.cause, Cause::Lookup(_) | Cause::CommandTimeout | Cause::SendDeadline)
+    }
+
     /// Returns whether the user lacks an ACL permission.
     #[must_use]
     pub fn is_permission_denied(&self) -> bool {

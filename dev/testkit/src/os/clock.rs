@@ -2,10 +2,10 @@
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
-use std::path::Path;
-use std::process::Command;
 
 use tempfile::TempDir;
+
+use super::preload;
 
 /// A wall clock whose offset can change while the processes that use it are running.
 pub struct ShiftedClock {
@@ -18,14 +18,7 @@ impl ShiftedClock {
     /// Creates a clock that is `seconds` ahead of the system clock.
     pub fn with_offset_secs(seconds: i64) -> Self {
         let directory = tempfile::tempdir().unwrap();
-        let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/os/shifted_clock.c");
-        let compiled = Command::new("cc")
-            .args(["-shared", "-fPIC", "-O2", "-o"])
-            .arg(directory.path().join("clock.so"))
-            .arg(source)
-            .status()
-            .unwrap_or_else(|error| panic!("failed to run cc: {error}"));
-        assert!(compiled.success(), "failed to compile shifted_clock.c: {compiled}");
+        preload::compile("shifted_clock", directory.path());
         let shift = File::create(directory.path().join("shift")).unwrap();
         let clock = ShiftedClock { shift, directory };
         clock.set_offset_ms(seconds * 1_000);
@@ -41,6 +34,9 @@ impl ShiftedClock {
     /// Returns the environment variables that make a process use this clock.
     pub fn environment(&self) -> Vec<(String, String)> {
         let path = |name: &str| self.directory.path().join(name).to_str().unwrap().to_owned();
-        vec![("LD_PRELOAD".to_owned(), path("clock.so")), ("SHIFTED_CLOCK_FILE".to_owned(), path("shift"))]
+        vec![
+            ("LD_PRELOAD".to_owned(), path("shifted_clock.so")),
+            ("SHIFTED_CLOCK_FILE".to_owned(), path("shift")),
+        ]
     }
 }

@@ -3,3 +3,4 @@
 pub(crate) mod child;
 pub(crate) mod clock;
 pub(crate) mod ports;
+pub(crate) mod preload;

@@ -232,6 +232,7 @@ impl Watcher {
             CommandError::NotSent(error) if error.server_error().is_some_and(ServerError::is_max_clients) => {
                 return true;
             }
+            CommandError::NotSent(error) if error.is_connect_pending() => return false,
             CommandError::NotSent(_) | CommandError::Unknown(_) => {}
         }
         // Over TLS, a full server only closes the socket, so ask on a connection that is already open.
