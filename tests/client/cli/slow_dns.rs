@@ -16,11 +16,10 @@ fn watcher_age(fixture: &Fixture) -> Option<u64> {
 #[tokio::test]
 async fn consumer_joins_waits_for_messages_and_names_dns_when_it_reconnects() {
     let fixture = Fixture::with_lease(1, 6_000).await;
-    let by_name = |url: String| url.replace("127.0.0.1", "slow.test");
     let mut command = Command::new(env!("CARGO_BIN_EXE_rsc"));
     command.args(["consume", "orders", "g", "--discard", "--command-timeout", "1s"]);
-    command.args(["--coordinator", &by_name(fixture.daemon.url())]);
-    command.args(["--redis-url", &by_name(fixture.redis.url())]);
+    command.args(["--coordinator", &fixture.daemon.url().replace("127.0.0.1", "coordinator.test")]);
+    command.args(["--redis-url", &fixture.redis.url().replace("127.0.0.1", "redis.test")]);
     command.env("LD_PRELOAD", slow_dns_library(&fixture.path("")));
     let _consumer = fixture.spawn_observed(command);
 
@@ -29,6 +28,6 @@ async fn consumer_joins_waits_for_messages_and_names_dns_when_it_reconnects() {
 
     let logged = fixture.stderr().len();
     fixture.redis.exec(&["CLIENT", "KILL", "TYPE", "normal"]);
-    let names_dns = async || fixture.stderr()[logged..].contains("DNS lookup of slow.test failed");
+    let names_dns = async || fixture.stderr()[logged..].contains("DNS lookup of redis.test failed");
     wait_until("a failed read names DNS", names_dns).await;
 }

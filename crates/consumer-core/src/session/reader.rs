@@ -744,7 +744,7 @@ impl Reader {
         if context.lease().phase != Phase::Reading {
             return;
         }
-        let is_repeat = self.last_error.as_ref().is_some_and(|last| last.code() == failure.code());
+        let is_repeat = self.last_error.as_ref().is_some_and(|last| last.kind == failure.kind);
         self.last_error = Some(failure.clone());
         context.report_failure(Work::Read, failure, is_repeat);
         let delay = context.consumer.random.spread(self.backoff.next_delay());

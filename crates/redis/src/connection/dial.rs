@@ -26,9 +26,6 @@ use crate::dns;
 use crate::error::{Cause, ErrorDetail, Hint, RedisClientError, ServerError, Setting, SettingNameStyle};
 use crate::values::text;
 
-/// An old DNS answer could lead to a server that has been replaced, but still accepts writes.
-pub(super) const MAX_ADDRESS_AGE: Duration = Duration::ZERO;
-
 /// Send queue capacity. The redis-rs default of 50 is too small when many groups share a
 /// connection.
 const MAX_QUEUED_REQUESTS: usize = 1024;
@@ -288,9 +285,15 @@ impl Dialer {
         handshake.await
     }
 
+    /// Returns how old a DNS answer may be that stands in for a slow lookup.
+    pub(super) fn max_address_age(&self) -> Duration {
+        // An old answer could lead to a data server that has been replaced, but still accepts writes.
+        if matches!(self.kind, ServerKind::Sentinel) { Duration::MAX } else { Duration::ZERO }
+    }
+
     async fn socket(&self, address: &Address) -> Result<TcpStream, RedisClientError> {
         let endpoint = Endpoint::Tcp(address.clone());
-        let resolved = dns::resolve(&address.host, address.port, MAX_ADDRESS_AGE).await;
+        let resolved = dns::resolve(&address.host, address.port, self.max_address_age()).await;
         let addresses =
             resolved.map_err(|error| ErrorDetail::at(address, Cause::Lookup(error)).unavailable())?;
         self.step(&endpoint, socket::connect(&addresses, self.connect_timeout)).await

@@ -25,7 +25,7 @@ use rsc_protocol::backoff::jitter;
 use tokio::runtime::Handle;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::dial::{Dialer, Driver, Established, MAX_ADDRESS_AGE};
+use super::dial::{Dialer, Driver, Established};
 use super::socket::LastRead;
 use crate::config::address::{Address, Endpoint};
 use crate::dns;
@@ -141,6 +141,9 @@ impl fmt::Debug for Deadlines<'_> {
 pub trait MasterResolver: fmt::Debug + fmt::Display + Send + Sync {
     /// Returns the master's address, or fails within a limited time.
     fn resolve(&self) -> BoxFuture<'_, Result<Address, RedisClientError>>;
+
+    /// Returns the address that was last resolved.
+    fn last_master(&self) -> Option<Address>;
 
     /// Counts the master's replicas that are not known to be down, or fails within a limited time.
     fn running_replicas(&self) -> BoxFuture<'_, Result<usize, RedisClientError>>;
@@ -474,8 +477,12 @@ impl Connection {
 
     /// Returns the error for a request whose time has run out while the connection was being opened.
     fn timed_out(&self) -> RedisClientError {
-        if let Target::Server(Endpoint::Tcp(address)) = &self.target
-            && let Some(error) = dns::explain_timeout(&address.host, MAX_ADDRESS_AGE)
+        let endpoint = match &self.target {
+            Target::Server(endpoint) => Some(endpoint.clone()),
+            Target::Master(resolver) => resolver.last_master().map(Endpoint::Tcp),
+        };
+        if let Some(Endpoint::Tcp(address)) = endpoint
+            && let Some(error) = dns::explain_timeout(&address.host, self.dialer.max_address_age())
         {
             return self.unavailable(Cause::Lookup(error));
         }

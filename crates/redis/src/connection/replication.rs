@@ -108,6 +108,17 @@ struct Queue {
     has_sender: bool,
 }
 
+/// Lets the next request start another sending task if this one panics.
+struct SenderGuard<'a>(&'a Mutex<Queue>);
+
+impl Drop for SenderGuard<'_> {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            self.0.lock().has_sender = false;
+        }
+    }
+}
+
 #[derive(Debug)]
 struct Request {
     id: u64,
@@ -291,6 +302,7 @@ impl Rounds {
     }
 
     async fn send_rounds(self: Arc<Self>) {
+        let _guard = SenderGuard(&self.queue);
         let mut waiting = Vec::new();
         while let Some(deadline) = self.latest_deadline(&waiting) {
             // Connect first, so that the requests are sent right after their deadlines are checked.

@@ -53,7 +53,7 @@ impl RedisClientError {
         if let Cause::Replication(error) = &detail.cause { Some(error) } else { None }
     }
 
-    /// Returns whether no connection was ready in time. It may still open, for example after a slow lookup.
+    /// Returns whether the server has yet to accept or refuse a connection, for example because of DNS.
     #[must_use]
     pub fn is_connect_pending(&self) -> bool {
         let Self::Unavailable(detail) = self else { return false };

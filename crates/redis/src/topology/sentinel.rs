@@ -88,6 +88,10 @@ impl MasterResolver for Sentinels {
         Box::pin(self.master())
     }
 
+    fn last_master(&self) -> Option<Address> {
+        self.last_master.lock().clone()
+    }
+
     fn running_replicas(&self) -> BoxFuture<'_, Result<usize, RedisClientError>> {
         Box::pin(self.count_running_replicas())
     }
@@ -307,7 +311,8 @@ impl Sentinels {
     /// `sentinels` is dropped.
     pub(crate) async fn watch_replicas(sentinels: Weak<Self>) {
         while let Some(strong) = sentinels.upgrade() {
-            strong.count_replicas().await;
+            // A panic must not leave the count outdated for good.
+            let _ = AssertUnwindSafe(strong.count_replicas()).catch_unwind().await;
             drop(strong);
             tokio::time::sleep(REPLICA_COUNT_INTERVAL).await;
         }
