@@ -39,10 +39,8 @@ fn old_bursts_end_while_steady_keys_catch_up() {
             .map(|(index, published_at)| Message { published_at, ..Message::new(index % 40, call) });
         let messages = bursts.chain(steady).map(|message| Message { size, ..message });
         let mut world = world(Setup { starts_at, ..setup }, messages);
-        world.run_until(end);
-        let wait = world.longest_healthy_wait(Duration::ZERO) - starts_at;
-        println!("{} shards, {size} bytes, {:?}: the bursts take {wait:?}", setup.shards, setup.limits);
-        assert!(wait <= seconds(20));
+        let case = format!("old bursts beside steady keys, {size} bytes");
+        assert!(world.measure(&case, starts_at..end, is_healthy).first_wait - starts_at <= seconds(20));
     }
 }
 
@@ -55,8 +53,7 @@ pub(super) fn batches_of_large_messages_leave_no_handler_idle() {
     let message =
         |index: usize| Message { size: 300_000, ..Message::new(FIRST_HEALTHY_KEY + index % 40, millis(400)) };
     let mut world = world(setup, (0..4_000).map(message));
-    world.run_until(period.end);
-    let handlers = world.handlers_used(&period, is_healthy);
+    let handlers = world.measure("batches of large messages", period, is_healthy).healthy.handlers;
     assert!(handlers >= 15.0, "{handlers}");
 }
 
@@ -68,10 +65,8 @@ fn catch_up(setup: Setup, size: usize, busy_keys: usize, interval: Duration) {
         .map(|(_, published_at)| Message { published_at, ..Message::new(FIRST_HEALTHY_KEY, call) });
     let messages = busy.chain(steady).map(|message| Message { size, ..message });
     let mut world = world(Setup { starts_at: seconds(2), ..setup }, messages);
-    world.run_until(end);
-    let wait = world.longest_healthy_wait(seconds(20));
-    println!("{} shards, {size} bytes, {:?}: the steady key waits {wait:?}", setup.shards, setup.limits);
-    assert!(wait <= millis(500));
+    let case = format!("a steady key beside {busy_keys} long backlogs, {size} bytes");
+    assert!(world.measure(&case, seconds(20)..end, is_healthy).wait <= millis(500));
 }
 
 /// The key needs 60% of a handler, and an equal share among the busy keys is less.
@@ -99,9 +94,8 @@ pub(super) fn long_backlog_moves_among_short_bursts() {
             [Message { published_at, ..Message::new(index % 60, call) }; 10]
         });
         let mut world = world(setup, long.chain(bursts).map(|message| Message { size, ..message }));
-        world.run_until(period.end);
-        let rate = world.handlers_used(&period, is_healthy) / call.as_secs_f64();
-        println!("{} shards, {size} bytes, {:?}: {rate:.2} messages a second", setup.shards, setup.limits);
+        let case = format!("a long backlog among short bursts, {size} bytes");
+        let rate = world.measure(&case, period.clone(), is_healthy).healthy.handlers / call.as_secs_f64();
         assert!(rate >= 0.5);
     }
 }

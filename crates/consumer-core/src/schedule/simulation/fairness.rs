@@ -22,9 +22,9 @@ fn healthy_messages_wait_for_one_timeout_at_most() {
         world.run_until(seconds(300));
         let first_failure =
             |key| world.calls_with(|message| message.key == Some(key)).next().unwrap().ends_at;
-        let wait = world.longest_healthy_wait((0..keys).map(first_failure).max().unwrap() + catch_up_time);
-        println!("{keys} keys that time out, {concurrency} handlers: healthy messages wait {wait:?}");
-        assert!(wait <= millis(5_500));
+        let since = (0..keys).map(first_failure).max().unwrap() + catch_up_time;
+        let row = world.measure(&format!("{keys} keys that time out"), since..seconds(300), is_healthy);
+        assert!(row.wait <= millis(5_500));
     }
 }
 
@@ -79,14 +79,15 @@ fn lanes_share_the_handlers_four_to_one_to_one() {
             let fresh = backlog(period.end, concurrency, millis(fresh_time)).map(vary);
             let messages = failing_keys(concurrency * 4, millis(other_time)).chain(busy).chain(fresh);
             let mut world = world(without_backoff(concurrency), messages);
-            world.run_until(period.end);
+            let case =
+                format!("fresh calls of {fresh_time} ms beside busy and failing ones of {other_time} ms");
+            world.measure(&case, period.clone(), is_healthy);
             let keys = [FIRST_HEALTHY_KEY..usize::MAX, FIRST_BUSY_KEY..FIRST_HEALTHY_KEY, 0..FIRST_BUSY_KEY];
             let sixths = keys.map(|keys| {
                 let used = world.handlers_used(&period, |message| keys.contains(&message.key.unwrap()));
                 used / concurrency as f64 * 6.0
             });
-            println!("{concurrency} handlers, {fresh_time} ms and {other_time} ms: {sixths:.2?}");
-            assert!(sixths[0] >= 3.8 && sixths[1] >= 0.9 && sixths[2] >= 0.9);
+            assert!(sixths[0] >= 3.8 && sixths[1] >= 0.9 && sixths[2] >= 0.9, "{sixths:.2?}");
         }
     }
 }
@@ -99,7 +100,7 @@ pub(super) fn handlers_that_outrun_redis_keep_their_turn() {
             .map(|index| Message::new(FIRST_HEALTHY_KEY + index % keys, Duration::from_micros(200)));
         let setup = Setup { shards: 1, round_trip: millis(20), ..without_backoff(1) };
         let mut world = world(setup, failing_keys(3, seconds(2)).chain(quick));
-        world.run_until(seconds(20));
+        world.measure(&format!("{keys} keys that outrun Redis"), Duration::ZERO..seconds(20), is_healthy);
         assert_eq!(world.calls_with(is_healthy).count(), 10_000, "{keys} keys");
     }
 }
@@ -112,8 +113,7 @@ fn no_handler_waits_for_a_read_for_which_there_is_no_room() {
     };
     let mut world = world(Setup { shards: 1, concurrency: 1, ..Setup::default() }, (0..1_000).map(message));
     let period = seconds(5)..seconds(20);
-    world.run_until(period.end);
-    assert!(world.handlers_used(&period, |_| true) >= 0.99);
+    assert!(world.measure("every other message without a key", period, |_| true).healthy.handlers >= 0.99);
 }
 
 #[test]
@@ -150,11 +150,9 @@ fn hung_fresh_handler_does_not_starve_fresh_keys() {
     let hung = Message::new(FIRST_HEALTHY_KEY - 1, seconds(20));
     let others = failing_keys(16, millis(20)).chain(backlog(seconds(30), 4, millis(20)));
     let mut world = world(without_backoff(4), [hung].into_iter().chain(others));
-    world.run_until(seconds(30));
-    let while_hung = world.handlers_used(&(seconds(5)..seconds(20)), is_healthy);
-    let afterwards = world.handlers_used(&(seconds(20)..seconds(25)), is_healthy);
-    println!("fresh keys use {while_hung:.2} of 3 handlers, and then {afterwards:.2} of 4");
-    assert!(while_hung >= 2.3 && afterwards >= 2.9);
+    let while_hung = world.measure("during a call of 20 s", seconds(5)..seconds(20), is_healthy);
+    let afterwards = world.measure("after a call of 20 s", seconds(20)..seconds(25), is_healthy);
+    assert!(while_hung.healthy.handlers >= 2.3 && afterwards.healthy.handlers >= 2.9);
 }
 
 #[test]
@@ -165,14 +163,10 @@ fn busy_keys_are_parked_and_keep_their_rate() {
             let busy = (0..20_000).map(|index| Message::new(index % keys, millis(5)));
             let setup = Setup { shards: 1, concurrency, ..Setup::default() };
             let mut world = world(setup, busy.chain(light_traffic(period.end)));
-            world.run_until(period.end);
+            let row = world.measure(&format!("{keys} busy keys"), period.clone(), is_healthy);
             let parked_at = world.first_parked_at.unwrap();
             let wait = world.longest_healthy_wait(seconds(4));
-            let rate =
-                world.handlers_used(&period, |message| !is_healthy(message)) / keys.min(concurrency) as f64;
-            println!(
-                "{keys} keys, {concurrency} handlers: parked at {parked_at:?}, {rate:.3}, others wait {wait:?}"
-            );
+            let rate = row.troubled.handlers / keys.min(concurrency) as f64;
             assert!(parked_at <= millis(1_600) && wait <= millis(20) && rate >= 0.9);
         }
     }
@@ -195,13 +189,9 @@ fn growing_backlog_of_slow_keys_does_not_delay_others() {
             ..Message::new(FIRST_HEALTHY_KEY + index % 40, Duration::from_micros(100))
         });
         let mut world = world(Setup { shards: 1, concurrency, ..Setup::default() }, busy.chain(others));
-        world.run_until(period.end);
-        let wait = world.longest_healthy_wait(period.start);
-        let rate = world.handlers_used(&period, |message| !is_healthy(message)) / concurrency as f64;
-        println!(
-            "{keys} keys, {concurrency} handlers, {healthy} others each: {rate:.3}, others wait {wait:?}"
-        );
-        assert!(wait <= millis(2_500) && rate >= 0.9);
+        let case = format!("{keys} growing backlogs, {healthy} other messages for each of theirs");
+        let row = world.measure(&case, period.clone(), is_healthy);
+        assert!(row.wait <= millis(2_500) && row.troubled.handlers / concurrency as f64 >= 0.9);
     }
 }
 
@@ -243,14 +233,10 @@ impl MixedTraffic {
         });
         let messages = slow.chain(quick).map(|message| Message { fails_until: recovery, ..message });
         let mut world = world(Setup { shards, concurrency, ..Setup::default() }, messages);
-        world.run_until(Self::LENGTH);
-
-        let wait = world.longest_healthy_wait(measured_from);
-        let slow_handlers =
-            world.handlers_used(&(measured_from..Self::LENGTH), |message| !is_healthy(message));
-        println!("{self:?}: slow keys use {slow_handlers:.2} handlers, others wait {wait:?}");
-        assert!(wait <= millis(2_500));
-        assert!(slow_handlers >= concurrency as f64 - 0.25);
+        let case = format!("{quick_keys} quick keys beside {slow_keys} slow ones, outage of {recovery:?}");
+        let row = world.measure(&case, measured_from..Self::LENGTH, is_healthy);
+        assert!(row.wait <= millis(2_500));
+        assert!(row.troubled.handlers >= concurrency as f64 - 0.25);
     }
 }
 
@@ -275,8 +261,7 @@ pub(super) fn busy_keys_share_time_rather_than_calls() {
     let quick = (0..5_000).map(|_| Message::new(FIRST_HEALTHY_KEY, millis(10)));
     let mut world = world(Setup { concurrency: 1, ..Setup::default() }, slow.chain(quick));
     let period = seconds(2)..seconds(20);
-    world.run_until(period.end);
-    let share = world.handlers_used(&period, is_healthy);
+    let share = world.measure("a quick busy key beside a slow one", period, is_healthy).healthy.handlers;
     // With equally many calls, it would be a thirtieth at most.
     assert!((0.25..=0.55).contains(&share), "{share}");
 }
@@ -291,8 +276,7 @@ fn busy_shard_does_not_delay_other_shards_in_shard_order() {
     });
     let mut world =
         world(Setup { concurrency: 1, order: Order::Shard, ..Setup::default() }, busy.chain(others));
-    world.run_until(seconds(20));
-    let wait = world.longest_healthy_wait(seconds(5));
+    let wait = world.measure("a busy shard in shard order", seconds(5)..seconds(20), is_healthy).wait;
     assert!(wait <= millis(650), "{wait:?}");
     assert_eq!(world.first_parked_at, None, "parking would let the reader find no other key");
 }

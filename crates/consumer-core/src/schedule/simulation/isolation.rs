@@ -6,8 +6,7 @@
 use std::time::Duration;
 
 use super::measure::{BATCHES, FIRST_HEALTHY_KEY, failing_keys, is_healthy, world};
-use super::workload::{Message, Setup, millis, seconds};
-use super::world::World;
+use super::workload::{EpochLimits, Message, Setup, millis, seconds};
 use crate::model::retry::{AttemptEnd, RetryPolicy};
 
 const QUICK_CALL: Duration = millis(5);
@@ -44,21 +43,12 @@ fn all_have_failed(setup: &Setup, keys: usize, timeout: Duration) -> Duration {
     timeout.mul_f64(keys.div_ceil(setup.concurrency) as f64 * 1.4 + 1.0)
 }
 
-/// Checks that no healthy message that was published at `since` or later has waited for more than `max`.
-#[track_caller]
-fn assert_healthy_wait(world: &World, since: Duration, max: Duration, case: &str) {
-    let wait = world.longest_healthy_wait(since);
-    let Setup { shards, concurrency, limits, is_pull, .. } = world.setup;
-    let case = format!("{case}; {shards} shards, {concurrency} handlers, {limits:?}, pull: {is_pull}");
-    println!("healthy keys wait {wait:?} from {since:?}: {case}");
-    assert!(wait <= max, "healthy keys wait {wait:?}: {case}");
-}
-
 fn fail_once_beside_timeouts(setup: Setup, keys: usize, timeout: Duration) {
     let fails_at = seconds(all_have_failed(&setup, keys, timeout).as_secs()) + timeout;
     let end = fails_at + timeout * 6;
     let mut world = world(setup, failing_keys(keys, timeout).chain(key_that_fails_once(fails_at, end)));
-    world.run_until(end);
+    let case = format!("one failure beside {keys} keys that time out after {timeout:?}");
+    let row = world.measure(&case, fails_at + timeout * 2..end, is_healthy);
     assert!(
         world
             .attempts
@@ -66,17 +56,15 @@ fn fail_once_beside_timeouts(setup: Setup, keys: usize, timeout: Duration) {
             .zip(&world.messages)
             .any(|(attempts, message)| message.fails_once && attempts.count > 0)
     );
-    let case = format!("one failure beside {keys} keys that time out after {timeout:?}");
-    assert_healthy_wait(&world, fails_at, timeout * 2, &case);
-    assert_healthy_wait(&world, fails_at + timeout * 2, seconds(1), &case);
+    assert!(world.longest_healthy_wait(fails_at) <= timeout * 2 && row.wait <= seconds(1));
 }
 
 fn wait_beside_timeouts(setup: Setup, keys: usize, timeout: Duration) {
     let since = all_have_failed(&setup, keys, timeout);
     let end = since + timeout * 6;
     let mut world = world(setup, failing_keys(keys, timeout).chain(healthy_traffic(30, millis(100), end)));
-    world.run_until(end);
-    assert_healthy_wait(&world, since, millis(100), &format!("{keys} keys that time out after {timeout:?}"));
+    let row = world.measure(&format!("{keys} keys that time out after {timeout:?}"), since..end, is_healthy);
+    assert!(row.wait <= millis(100));
 }
 
 fn wait_beside_busy_keys(setup: Setup, keys: usize, messages_per_key: usize) {
@@ -87,9 +75,9 @@ fn wait_beside_busy_keys(setup: Setup, keys: usize, messages_per_key: usize) {
     let end = since + seconds(2);
     let messages = busy_keys(keys, messages_per_key).chain(healthy_traffic(30, millis(17), end));
     let mut world = world(setup, messages);
-    world.run_until(end);
+    let row = world.measure(&format!("{keys} busy keys"), since..end, is_healthy);
     let longest_call = if setup.is_serial { QUICK_CALL * setup.limits.messages as u32 } else { QUICK_CALL };
-    assert_healthy_wait(&world, since, longest_call * 2 + millis(50), &format!("{keys} busy keys"));
+    assert!(row.wait <= longest_call * 2 + millis(50));
     let busy_calls = world.calls_with(|message| !is_healthy(message));
     let handled: usize = busy_calls.map(|call| call.numbers.len()).sum();
     assert!(handled < keys * messages_per_key, "the backlog has ended too soon to prove anything");
@@ -101,10 +89,9 @@ fn keep_up_beside_a_busy_key(setup: Setup, healthy_keys: usize, busy_call: Durat
     let busy = (0..backlog).map(|_| Message::new(0, busy_call));
     let sixty_percent = healthy_traffic(healthy_keys, QUICK_CALL * 10 / 6, end);
     let mut world = world(setup, busy.chain(sixty_percent));
-    world.run_until(end);
     let longest_call = busy_call * setup.limits.messages as u32;
     let case = format!("{healthy_keys} keys that need 60% beside calls of {busy_call:?}");
-    assert_healthy_wait(&world, seconds(20), longest_call * 2 + millis(50), &case);
+    assert!(world.measure(&case, seconds(20)..end, is_healthy).wait <= longest_call * 2 + millis(50));
 }
 
 fn share_with_timeouts(setup: Setup, keys: usize, timeout: Duration) {
@@ -113,9 +100,8 @@ fn share_with_timeouts(setup: Setup, keys: usize, timeout: Duration) {
     let backlog = period.end.div_duration_f64(QUICK_CALL) as usize;
     let busy = (0..backlog).map(|_| Message::new(FIRST_HEALTHY_KEY, QUICK_CALL));
     let mut world = world(setup, failing_keys(keys, timeout).chain(busy));
-    world.run_until(period.end);
-    let share = world.handlers_used(&period, is_healthy);
-    println!("a busy key gets {share:.2} handlers beside {keys} keys that time out after {timeout:?}");
+    let case = format!("a busy key beside {keys} keys that time out after {timeout:?}");
+    let share = world.measure(&case, period, is_healthy).healthy.handlers;
     assert!((0.42..=0.58).contains(&share), "{share}");
 }
 
@@ -135,9 +121,8 @@ fn catch_up_beside_busy_keys(setup: Setup, keys: usize, interval: Duration) {
     let steady =
         healthy_traffic(1, call, end).map(|message| Message { handling_time: millis(20), ..message });
     let mut world = world(setup, busy.chain(steady));
-    world.run_until(end);
     let case = format!("steady traffic beside {keys} keys with a message every {interval:?}");
-    assert_healthy_wait(&world, since, millis(500), &case);
+    assert!(world.measure(&case, since..end, is_healthy).wait <= millis(500));
 }
 
 #[test]
@@ -182,9 +167,8 @@ pub(super) fn other_keys_pass_many_busy_ones() {
     let end = seconds(10);
     let messages = busy_keys(20, 5_000).chain(healthy_traffic(30, end / 600, end));
     let mut world = world(setup(12, 16), messages);
-    world.run_until(end);
-    assert_healthy_wait(&world, Duration::ZERO, millis(1_500), "20 busy keys");
-    assert_healthy_wait(&world, seconds(2), millis(20), "20 busy keys");
+    let row = world.measure("20 busy keys", seconds(2)..end, is_healthy);
+    assert!(row.first_wait <= millis(1_500) && row.wait <= millis(20));
 
     wait_beside_busy_keys(setup(12, 1), 8, 500);
 }
@@ -210,8 +194,8 @@ pub(super) fn key_that_fails_once_catches_up_beside_busy_keys() {
     let slow_down = |message: Message| Message { handling_time: millis(20), ..message };
     let messages = busy_keys(24, 200).chain(key_that_fails_once(seconds(30), seconds(60)));
     let mut world = world(setup(12, 1), messages.map(slow_down));
-    world.run_until(seconds(60));
-    assert_healthy_wait(&world, seconds(35), millis(100), "one failure beside 24 busy keys");
+    let row = world.measure("one failure beside 24 busy keys", seconds(35)..seconds(60), is_healthy);
+    assert!(row.wait <= millis(100));
 }
 
 #[test]
@@ -223,8 +207,28 @@ fn other_keys_pass_the_backlogs_of_keys_that_failed_before_a_handoff() {
     }
     messages.extend(healthy_traffic(30, millis(100), seconds(10)));
     let mut world = world(Setup { max_buffered: 128, ..setup(1, 16) }, messages);
-    world.run_until(seconds(10));
-    assert_healthy_wait(&world, Duration::ZERO, millis(200), "40 keys with inherited failures");
+    let row = world.measure("40 keys with inherited failures", Duration::ZERO..seconds(10), is_healthy);
+    assert!(row.wait <= millis(200));
+}
+
+#[test]
+fn other_keys_pass_the_backlogs_of_held_keys() {
+    let end = seconds(5);
+    let messages = busy_keys(40, 300).chain(healthy_traffic(30, millis(100), end));
+    let mut world = world(setup(1, 16), messages.map(|message| Message { epoch: 2, ..message }));
+    let held = (0..40).map(|key| (key, 1)).collect();
+    world.set_epoch_limits(EpochLimits { plain: Some(1), keyed: Some(2), held });
+    let row = world.measure("40 held keys", Duration::ZERO..end, is_healthy);
+    assert!(row.wait <= millis(500) && row.troubled.rate == 0.0);
+}
+
+#[test]
+fn other_keys_pass_declined_ones() {
+    let end = seconds(10);
+    let declined = failing_keys(1_000, millis(20)).map(|message| Message { is_declined: true, ..message });
+    let mut world = world(setup(4, 16), declined.chain(healthy_traffic(30, millis(100), end)));
+    let row = world.measure("1,000 declined keys", seconds(3)..end, is_healthy);
+    assert!(row.first_wait <= seconds(5) && row.wait <= millis(100) && row.troubled.handlers >= 15.0);
 }
 
 mod other_numbers {

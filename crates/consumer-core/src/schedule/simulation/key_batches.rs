@@ -3,7 +3,7 @@
 use std::iter::repeat_n;
 use std::time::Duration;
 
-use super::measure::{light_traffic, world};
+use super::measure::{is_healthy, light_traffic, world};
 use super::workload::{Key, Message, Setup, millis, seconds};
 use super::world::World;
 use crate::model::retry::Attempts;
@@ -91,8 +91,9 @@ fn keys_take_turns_with_whole_batches_if_memory_is_short() {
 fn other_keys_pass_long_backlogs() {
     let backlogs = (0..8).flat_map(|key| conversation(key, seconds(2), 2_000));
     let mut world = world(per_key(100), backlogs.chain(light_traffic(seconds(20))));
+    let row = world.measure("8 long backlogs in batches per key", Duration::ZERO..seconds(20), is_healthy);
+    assert!(row.wait < millis(100));
     world.run_to_end();
-    assert!(world.longest_healthy_wait(Duration::ZERO) < millis(100));
 }
 
 #[test]

@@ -71,7 +71,8 @@ impl World {
         }
         let starts = self.messages.iter().zip(started_at);
         let measured = starts.filter(|(message, _)| filter(message) && message.published_at >= since);
-        measured.map(|(message, started_at)| started_at.saturating_sub(message.published_at)).max().unwrap()
+        let waits = measured.map(|(message, started_at)| started_at.saturating_sub(message.published_at));
+        waits.max().unwrap_or_default()
     }
 
     /// Returns the average number of handlers that ran the selected messages during `period`.

@@ -33,12 +33,9 @@ pub(super) fn busy_key_keeps_its_rate_beside_large_retries() {
     let cases: [Vec<Message>; 3] =
         [timeouts(2_000, 100_000).collect(), timeouts(200, 20 << 20).collect(), declined.collect()];
     for waiting in cases {
-        let case = format!("{} keys of {} bytes", waiting.len(), waiting[0].size);
+        let case = format!("a busy key beside {} retries of {} bytes", waiting.len(), waiting[0].size);
         let mut world = world(setup(4), waiting.into_iter().chain(busy_key(2_500)));
-        world.run_until(period.end);
-        let share = world.handlers_used(&period, is_healthy);
-        println!("a busy key gets {share:.2} handlers beside {case}");
-        assert!(share >= 0.8);
+        assert!(world.measure(&case, period.clone(), is_healthy).healthy.handlers >= 0.8);
     }
 }
 
@@ -51,7 +48,7 @@ fn blocked_keys_do_not_shrink_the_batches_of_a_busy_key() {
     });
     let setup = Setup { limits: BATCHES, is_serial: true, retries, ..setup(1) };
     let mut world = world(setup, blocked.chain(busy_key(2_000)));
-    world.run_until(seconds(8));
+    world.measure("a busy key beside 3,000 blocked keys", seconds(4)..seconds(8), is_healthy);
     let batch = world.calls_with(is_healthy).last().unwrap().numbers.len();
     assert_eq!(batch, BATCHES.messages);
 }
@@ -68,10 +65,9 @@ fn fresh_keys_do_not_wait_behind_large_retries() {
     let retries = timeouts(2_000, 1 << 20)
         .map(|message| if message.route < 1_000 { Message { size: 500, ..message } } else { message });
     let mut world = world(setup(4), retries.chain(fresh));
-    world.run_until(end);
-    let wait = world.longest_healthy_wait(Duration::ZERO);
-    println!("fresh keys wait {wait:?}");
-    assert!(wait <= millis(500));
+    assert!(
+        world.measure("fresh keys beside large retries", seconds(5)..end, is_healthy).wait <= millis(500)
+    );
 }
 
 #[test]
@@ -80,9 +76,8 @@ pub(super) fn quick_retry_is_fetched_before_those_that_time_out() {
     let failing_once =
         Message { published_at: fails_at, fails_once: true, ..Message::new(FIRST_HEALTHY_KEY, QUICK_CALL) };
     let mut world = world(setup(4), timeouts(1_000, 1 << 20).chain([failing_once]));
-    world.run_until(fails_at + seconds(100));
-    let wait = world.longest_healthy_wait(fails_at);
-    println!("the retry starts after {wait:?}");
+    let period = fails_at..fails_at + seconds(100);
+    let wait = world.measure("one failure beside 1,000 large retries", period, is_healthy).wait;
     assert!(world.calls_with(is_healthy).count() == 2 && wait <= seconds(5));
 }
 

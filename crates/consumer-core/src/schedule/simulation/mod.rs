@@ -8,6 +8,7 @@
 //! | `handler` | Stands in for the application |
 //! | `oracle` | Checks what the application sees, without looking into the scheduler |
 //! | `measure` | Waiting times and shares of a run |
+//! | `table` | The figures that the situations print and check |
 //! | `random` | Tests with random schedules |
 //! | `isolation` | Tests that healthy keys do not wait for other keys' trouble |
 //! | `fairness` | Tests of shares and rates |
@@ -29,6 +30,7 @@ mod memory;
 mod mutants;
 mod oracle;
 mod random;
+mod table;
 mod tasks;
 mod tenants;
 mod workload;

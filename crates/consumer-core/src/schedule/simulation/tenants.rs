@@ -4,8 +4,8 @@ use std::ops::Range;
 use std::time::Duration;
 
 use super::measure::{BATCHES, FIRST_HEALTHY_KEY, failing_keys, is_healthy, world};
+use super::table::Row;
 use super::workload::{Message, Setup, millis, seconds};
-use super::world::World;
 
 const CALL: Duration = millis(100);
 const LENGTH: Duration = seconds(20);
@@ -39,40 +39,36 @@ fn is_quiet(message: &Message) -> bool {
     message.tenant.is_none_or(|tenant| tenant >= QUIET)
 }
 
-fn run(setup: Setup, messages: impl Iterator<Item = Message>) -> World {
-    let mut world = world(setup, messages);
-    world.run_until(LENGTH);
-    world
+fn run(case: &str, setup: Setup, messages: impl Iterator<Item = Message>) -> Row {
+    world(setup, messages).measure(case, SETTLED, is_quiet)
 }
 
 #[track_caller]
-fn assert_others_do_not_wait(world: &World) {
-    let at_first = world.longest_wait(Duration::ZERO, is_quiet);
-    let afterwards = world.longest_wait(SETTLED.start, is_quiet);
-    let handlers = world.handlers_used(&SETTLED, |_| true);
-    println!("others wait {at_first:?} at first, and then {afterwards:?}; {handlers:.2} handlers work");
-    assert!(at_first < seconds(5) && afterwards < seconds(1) && handlers > 15.5);
+fn assert_others_do_not_wait(row: &Row) {
+    assert!(row.first_wait < seconds(5) && row.wait < seconds(1));
+    assert!(row.healthy.handlers + row.troubled.handlers > 15.5, "{row:?}");
 }
 
 fn check_one_flood(keys: usize) {
-    assert_others_do_not_wait(&run(setup(), flood(0, keys).chain(quiet_tenants())));
+    let case = format!("a flood of {keys} keys");
+    assert_others_do_not_wait(&run(&case, setup(), flood(0, keys).chain(quiet_tenants())));
 }
 
 fn check_steady_tenant(flood_keys: usize) {
     // Its few keys become busy while they catch up.
-    for keys in [10, usize::MAX] {
+    for (keys, kind) in [(10, "ten"), (usize::MAX, "new")] {
         let steady = traffic(54, |index| message(QUIET, index % keys));
-        let setup = Setup { starts_at: seconds(1), ..setup() };
-        let wait = run(setup, flood(0, flood_keys).chain(steady)).longest_wait(seconds(15), is_quiet);
-        println!("the steady tenant waits {wait:?}");
-        assert!(wait < millis(500));
+        let mut world = world(Setup { starts_at: seconds(1), ..setup() }, flood(0, flood_keys).chain(steady));
+        let case = format!("a steady tenant with {kind} keys beside a flood of {flood_keys}");
+        assert!(world.measure(&case, seconds(15)..LENGTH, is_quiet).wait < millis(500));
     }
 }
 
 fn check_ten_floods(keys: usize, size: usize) {
     let floods = flood(0, keys * 10).chain((1..10).flat_map(|tenant| flood(tenant, keys)));
-    let world = run(setup(), floods.chain(quiet_tenants()).map(|message| Message { size, ..message }));
-    assert_others_do_not_wait(&world);
+    let mut world = world(setup(), floods.chain(quiet_tenants()).map(|message| Message { size, ..message }));
+    let case = format!("ten floods of {keys} keys or more, {size} bytes");
+    assert_others_do_not_wait(&world.measure(&case, SETTLED, is_quiet));
     for tenant in 0..10 {
         let handlers = world.handlers_used(&SETTLED, |message| message.tenant == Some(tenant));
         assert!((0.8..1.0).contains(&handlers), "tenant {tenant} has {handlers} handlers");
@@ -134,7 +130,8 @@ fn floods_of_full_size_delay_no_other_tenant() {
 fn keys_without_a_tenant_pass_many_floods_that_are_mixed() {
     let floods = (0..12_000).map(|index| Message { route: index / 50, ..message(index % 50, index) });
     let others = quiet_tenants().map(|message| Message { tenant: None, ..message });
-    let wait = run(setup(), floods.chain(others)).longest_wait(seconds(15), is_quiet);
+    let wait =
+        world(setup(), floods.chain(others)).measure("50 mixed floods", seconds(15)..LENGTH, is_quiet).wait;
     assert!(wait < seconds(1), "{wait:?}");
 }
 
@@ -142,14 +139,15 @@ fn keys_without_a_tenant_pass_many_floods_that_are_mixed() {
 fn busy_key_passes_the_busy_keys_of_a_flood() {
     let busy_flood = flood(0, 200).cycle().take(10_000);
     let steady = traffic(6, |_| message(QUIET, 0));
-    assert_others_do_not_wait(&run(Setup { starts_at: seconds(1), ..setup() }, busy_flood.chain(steady)));
+    let setup = Setup { starts_at: seconds(1), ..setup() };
+    assert_others_do_not_wait(&run("a flood of 200 busy keys", setup, busy_flood.chain(steady)));
 }
 
 #[test]
 pub(super) fn slow_calls_win_a_flood_no_more_handlers() {
     let slow = flood(0, 2_000).map(|message| Message { handling_time: seconds(2), ..message });
-    let world = run(setup(), slow.chain(flood(1, 2_000)));
-    let handlers = world.handlers_used(&SETTLED, |message| message.tenant == Some(1));
+    let handlers =
+        run("a quick flood beside a slow one", setup(), slow.chain(flood(QUIET, 2_000))).healthy.handlers;
     assert!(handlers > 7.0, "{handlers}");
 }
 
@@ -157,22 +155,27 @@ pub(super) fn slow_calls_win_a_flood_no_more_handlers() {
 pub(super) fn call_that_hangs_does_not_stop_its_tenant() {
     let mut messages: Vec<Message> = (0..20).flat_map(|tenant| flood(tenant, 300)).collect();
     messages[12].handling_time = seconds(300);
-    let world = run(setup(), messages.into_iter());
-    let handlers =
-        world.handlers_used(&SETTLED, |message| message.tenant == Some(0) && message.handling_time == CALL);
+    let is_beside_it = |message: &Message| message.tenant == Some(0) && message.handling_time == CALL;
+    let row =
+        world(setup(), messages).measure("one of 20 floods has a call that hangs", SETTLED, is_beside_it);
+    let handlers = row.healthy.handlers;
     assert!(handlers > 0.3, "{handlers}");
 }
 
 #[test]
 fn keys_pass_the_busy_and_failing_ones_of_their_own_tenant() {
     let busy = |keys: usize| (0..5_000).map(|index| Message::new(index % keys, CALL)).collect();
-    let troubles: [Vec<Message>; 3] = [busy(1), busy(30), failing_keys(200, CALL).collect()];
-    for (shards, trouble) in
+    let troubles: [(&str, Vec<Message>); 3] = [
+        ("a busy key of the same tenant", busy(1)),
+        ("30 busy keys of the same tenant", busy(30)),
+        ("200 failing keys of the same tenant", failing_keys(200, CALL).collect()),
+    ];
+    for (shards, (case, trouble)) in
         [1, 12].into_iter().flat_map(|shards| troubles.clone().map(|trouble| (shards, trouble)))
     {
         let trouble = trouble.into_iter().map(|message| Message { tenant: Some(0), ..message });
-        let world = run(Setup { shards, ..setup() }, trouble.chain(traffic(70, |index| message(0, index))));
-        let wait = world.longest_wait(SETTLED.start, is_healthy);
+        let messages = trouble.chain(traffic(70, |index| message(0, index)));
+        let wait = world(Setup { shards, ..setup() }, messages).measure(case, SETTLED, is_healthy).wait;
         assert!(wait < millis(500), "{wait:?} with {shards} shards");
     }
 }
@@ -182,9 +185,9 @@ fn flood_fills_the_batches_of_other_tenants() {
     for shards in [1, 12] {
         let setup = Setup { shards, concurrency: 1, limits: BATCHES, ..setup() };
         let mut world = world(setup, flood(0, 6_000).chain(quiet_tenants()));
-        world.run_until(seconds(5));
+        let row = world.measure("a flood", Duration::ZERO..seconds(5), is_quiet);
         assert!(world.calls[1..].iter().all(|call| call.numbers.len() == BATCHES.messages));
-        assert!(world.longest_wait(Duration::ZERO, is_quiet) < seconds(1));
+        assert!(row.wait < seconds(1));
     }
 }
 
@@ -194,8 +197,8 @@ fn failing_flood_stays_out_of_the_batches_of_other_tenants() {
     // The second key of each pair waits in the tenants' lane.
     let pairs = traffic(5, |index| message(QUIET + index, 0))
         .flat_map(|first| [first, Message { key: first.key.map(|key| key + 1), ..first }]);
-    let world = run(Setup { concurrency: 2, limits: BATCHES, ..setup() }, failing.chain(pairs));
-    let wait = world.longest_wait(seconds(1), is_quiet);
+    let mut world = world(Setup { concurrency: 2, limits: BATCHES, ..setup() }, failing.chain(pairs));
+    let wait = world.measure("a failing flood", seconds(1)..LENGTH, is_quiet).wait;
     assert!(wait < seconds(1), "{wait:?}");
     for call in world.calls.iter().filter(|call| call.started_at > seconds(1)) {
         let mut messages = call.numbers.iter().map(|number| &world.messages[*number]);
@@ -206,13 +209,14 @@ fn failing_flood_stays_out_of_the_batches_of_other_tenants() {
 #[test]
 fn busy_keys_with_large_messages_leave_other_tenants_their_windows() {
     let large = flood(0, 60).map(|message| Message { size: 100_000, handling_time: millis(250), ..message });
-    let quick = flood(1, 6_000).map(|message| Message {
+    let quick = flood(QUIET, 6_000).map(|message| Message {
         published_at: seconds(5),
         handling_time: millis(4),
         ..message
     });
-    let world = run(Setup { shards: 1, ..setup() }, large.cycle().take(1_000).chain(quick));
-    let handlers = world.handlers_used(&(seconds(6)..seconds(7)), |message| message.tenant == Some(1));
+    let mut world = world(Setup { shards: 1, ..setup() }, large.cycle().take(1_000).chain(quick));
+    let row = world.measure("a quick flood beside large busy keys", seconds(6)..seconds(7), is_quiet);
+    let handlers = row.healthy.handlers;
     assert!(handlers > 6.0, "{handlers}");
 }
 
@@ -220,7 +224,6 @@ fn busy_keys_with_large_messages_leave_other_tenants_their_windows() {
 fn steady_tenant_keeps_up_beside_slow_calls_with_one_handler() {
     let slow = flood(0, 500).map(|message| Message { handling_time: seconds(2), ..message });
     let steady = traffic(3, |index| message(QUIET, index));
-    let world = run(Setup { shards: 1, concurrency: 1, ..setup() }, slow.chain(steady));
-    let wait = world.longest_wait(SETTLED.start, is_quiet);
+    let wait = run("a slow flood", Setup { shards: 1, concurrency: 1, ..setup() }, slow.chain(steady)).wait;
     assert!(wait < seconds(5), "{wait:?}");
 }

@@ -61,6 +61,8 @@ pub(super) struct World {
     pub(super) calls: Vec<Call>,
     pub(super) dead_letters: Vec<Number>,
     pub(super) first_parked_at: Option<Duration>,
+    /// The most memory that the loaded messages have used at a tick.
+    pub(super) peak_bytes: usize,
 }
 
 impl World {
@@ -89,6 +91,7 @@ impl World {
             calls: Vec::new(),
             dead_letters: Vec::new(),
             first_parked_at: None,
+            peak_bytes: 0,
             messages,
         };
         world.schedule(Duration::ZERO, Event::Published);
@@ -197,6 +200,7 @@ impl World {
     }
 
     fn tick(&mut self) {
+        self.peak_bytes = self.peak_bytes.max(self.scheduler.bytes());
         self.is_receiver_woken = true;
         for index in 0..self.shards.len() {
             self.recheck(index);
@@ -283,7 +287,7 @@ impl World {
         self.set_epoch_limits(EpochLimits { plain: Some(oldest), keyed, held });
     }
 
-    fn set_epoch_limits(&mut self, limits: EpochLimits) {
+    pub(super) fn set_epoch_limits(&mut self, limits: EpochLimits) {
         let watermarks = limits.to_watermarks(&self.messages);
         self.oracle.epoch_limits = limits;
         for index in 0..self.shards.len() {
