@@ -152,7 +152,8 @@ pub(crate) struct Buffer {
     /// The [backlog times](KeyQueue::backlog_time) of the queues that ran empty while there were unread
     /// messages. With more keys than a read has messages, no key would otherwise ever be found busy.
     remembered: HashMap<QueueId, Duration>,
-    /// The [hashes](key_hash) of the keys that had a backlog in the former owner, until a message of each arrives.
+    /// The [hashes](key_hash) of the keys that were busy or postponed in the former owner, until a message of
+    /// each arrives.
     inherited_backlogs: HashSet<u32>,
     gate: Gate,
     /// False if no queue waits at the gate for an overdue call.

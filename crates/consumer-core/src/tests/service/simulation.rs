@@ -20,6 +20,49 @@ fn new_owner_knows_the_busy_keys() {
     }
 }
 
+/// Each tenant has 20 postponed keys, and a handler needs 20 ms to postpone one again.
+fn check_takeover_of_postponed_keys(tenants: usize, concurrency: u32) {
+    let deploy_at = 20 * MILLISECOND * 20 * tenants as u32 / concurrency + 5 * SECOND;
+    let key_of = |tenant: usize, number: usize| (1 + tenant) * FIRST_HEALTHY_KEY + number;
+    let postponed = (0..tenants * 20).map(|number| Message {
+        end: |_, _| End::Declined(HOUR),
+        ..Message::healthy(key_of(number / 20, number), 20 * MILLISECOND)
+    });
+    // The healthy keys belong to the same tenants.
+    let healthy = (0..50).map(|index| Message {
+        published_at: deploy_at + 200 * MILLISECOND * index as u32,
+        ..Message::healthy(key_of(index * 37 % tenants, 20_000 + index), 5 * MILLISECOND)
+    });
+    let messages: Vec<Message> = postponed.chain(healthy).collect();
+    for separator in [None, Some(":")] {
+        for replace_process in [Service::deploy, Service::kill] {
+            let options = Options::with(|settings| {
+                settings.concurrency = concurrency;
+                settings.tenant_separator = separator.map(str::to_owned);
+            });
+            let mut service = Service::start(Options { shards_per_stream: 4, ..options }, messages.clone());
+            service.run_for(deploy_at);
+            replace_process(&mut service);
+            service.run_for(10 * SECOND);
+            let wait = service.longest_healthy_wait(deploy_at);
+            println!("separator {separator:?}, {} crashes: healthy keys wait {wait:?}", service.crashes);
+            assert!(wait < 5 * SECOND, "{wait:?}");
+        }
+    }
+}
+
+#[test]
+fn new_owner_knows_the_postponed_keys() {
+    check_takeover_of_postponed_keys(50, 2);
+}
+
+mod long {
+    #[test]
+    fn new_owner_knows_twenty_thousand_postponed_keys() {
+        super::check_takeover_of_postponed_keys(1_000, 16);
+    }
+}
+
 #[test]
 fn change_of_state_shows_within_five_seconds_beside_thousands_of_failing_keys() {
     const KEYS: usize = 5_000;
