@@ -49,6 +49,8 @@ pub enum Mutant {
     NeverWait,
     /// A new message passes the earlier ones of its key while that is deferred.
     PassDeferred,
+    /// One tenant may run any number of calls.
+    TenantTakesAllHandlers,
     /// Tenants get equally many calls, however long those take.
     TenantsShareCalls,
     /// The tenant with the fewest running keys always goes first.

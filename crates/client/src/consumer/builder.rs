@@ -200,7 +200,8 @@ impl ConsumerBuilder {
     ///
     /// A call that is slow still counts, so other keys wait while all handlers are taken.
     /// Retries occupy at most three quarters of them, so that messages which keep timing out leave room
-    /// for other keys. It does not affect how many shards the consumer is assigned.
+    /// for other keys. So do the calls of one [tenant](Self::tenant_separator). It does not affect how
+    /// many shards the consumer is assigned.
     pub fn concurrency(mut self, handlers: u32) -> Self {
         self.concurrency = Some(handlers);
         self

@@ -26,8 +26,8 @@ pub(super) struct Batch {
     pub(super) has_retries: bool,
     /// Whether its only message is a [prime suspect](Slot::is_prime_suspect).
     pub(super) has_prime_suspect: bool,
-    /// Present if only the keys of this tenant may join.
-    pub(super) only_tenant: Option<TenantId>,
+    /// Present if all of its messages belong to one tenant.
+    pub(super) tenant: Option<TenantId>,
     /// The size that every batch of retries may have, however small their own limits are.
     retry_size: usize,
     /// Whether its messages have [`StoredCount::Started`].
@@ -45,7 +45,7 @@ impl Batch {
             longest_key_time: Duration::ZERO,
             has_retries: false,
             has_prime_suspect: false,
-            only_tenant: None,
+            tenant: None,
             retry_size,
             is_started: false,
         }
@@ -92,6 +92,7 @@ impl Batch {
             return false;
         }
         self.has_prime_suspect = slot.is_prime_suspect();
+        self.tenant = slot.tenant.filter(|tenant| self.len == 0 || self.tenant == Some(*tenant));
         self.len += 1;
         self.bytes += slot.entry.size;
         self.limits.messages = max_size;

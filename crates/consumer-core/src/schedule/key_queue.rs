@@ -18,7 +18,7 @@ use super::lane::Lane;
 use super::ledger::{Ledger, Room};
 use super::retained_call::RetainedCall;
 use super::slot::{Disposition, FailedMessage, Failure, Parked, Pool, Slot, StoredCount};
-use super::tenant_lane::Place;
+use super::tenant_queue::Place;
 use crate::model::ids::TenantId;
 use crate::model::watermarks::Admission;
 
@@ -236,10 +236,14 @@ impl KeyQueue {
         }
     }
 
-    /// Returns where a key that is ready waits within [`Lane::Tenant`].
-    pub(super) fn place(&self) -> Option<Place> {
-        let lane = if self.counts_towards_window() { Lane::Fresh } else { Lane::Backlog };
-        Some(Place { tenant: self.tenant?, lane })
+    /// Returns where a key that is ready waits, if its `lane` is divided among the tenants.
+    pub(super) fn place_in(&self, lane: Lane) -> Place {
+        let lane = match lane {
+            Lane::Tenant if self.counts_towards_window() => Lane::Fresh,
+            Lane::Tenant => Lane::Backlog,
+            Lane::Fresh | Lane::Backlog | Lane::Retry => lane,
+        };
+        Place { tenant: self.tenant, lane }
     }
 
     fn counts_towards_window(&self) -> bool {

@@ -8,7 +8,7 @@
 //! | Module | Decides |
 //! | --- | --- |
 //! | [`scheduler`] | Which key a free handler gets. Start reading here |
-//! | [`running`] | How many retries may run |
+//! | [`running`] | How many retries, and how many calls of one tenant, may run |
 //! | [`shard`] | How much a shard reads, and when it acknowledges |
 //! | [`buffer`] | Which keys are ready, and which messages are parked |
 //! | [`key_queue`], [`retained_call`] | What becomes of a key's messages |
@@ -17,7 +17,7 @@
 //! | [`gate`] | Which keys wait for another shard, a former owner or an overdue call |
 //! | [`history`] | When a key is harmed, and whether its backlog shrinks |
 //! | [`key_state`] | What a key waits for |
-//! | [`tenant_lane`] | Which tenant's turn it is |
+//! | [`tenant_queue`] | Which tenant's turn it is |
 //! | [`lane`] | Which lane's turn it is |
 //! | [`rotation`], [`fair_queue`] | Which key's turn it is within a lane |
 //! | [`turns`] | Which suspect of a crash may run |
@@ -39,7 +39,7 @@ mod shard;
 #[cfg(test)]
 mod simulation;
 mod slot;
-mod tenant_lane;
+mod tenant_queue;
 mod turns;
 
 pub(crate) use self::buffer::{FetchPlan, PageChange, QueueId};

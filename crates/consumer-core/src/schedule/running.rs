@@ -3,10 +3,16 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use foldhash::HashMap;
+
 use super::batch::Batch;
 use super::fair_queue::Turn;
 use super::key_queue::BUSY_AFTER;
 use super::lane::Lane;
+use crate::model::ids::TenantId;
+
+/// A tenant may run this many calls for each handler that is free. A lone one gets three quarters of them.
+const TENANT_CALLS_PER_FREE_HANDLER: usize = 3;
 
 /// A batch that was handed out. Each of its messages passes it to
 /// [`Scheduler::settle`](super::Scheduler::settle).
@@ -39,6 +45,8 @@ impl StartedBatch {
 struct RunningBatch {
     call: StartedBatch,
     unsettled: usize,
+    /// Present if all of its messages belong to one tenant.
+    tenant: Option<TenantId>,
 }
 
 /// The number of calls that the application can run at once.
@@ -67,6 +75,8 @@ pub(super) struct RunningBatches {
     started: u64,
     /// The number of running calls of [`Lane::Retry`].
     retries: usize,
+    /// The number of running calls of each tenant that has any.
+    by_tenant: HashMap<TenantId, usize>,
     handlers: Handlers,
 }
 
@@ -86,6 +96,7 @@ impl RunningBatches {
             running: BTreeMap::new(),
             started: 0,
             retries: 0,
+            by_tenant: HashMap::default(),
             handlers: Handlers::new(concurrency),
         }
     }
@@ -121,6 +132,21 @@ impl RunningBatches {
         self.retries < limit || mutant!(RetriesTakeAllHandlers)
     }
 
+    /// Returns whether any tenant has a running call.
+    pub(super) fn has_tenants(&self) -> bool {
+        !self.by_tenant.is_empty()
+    }
+
+    /// Returns whether another call of `tenant` may start. Its slow calls must not take every handler.
+    pub(super) fn has_room_for_tenant(&self, tenant: Option<TenantId>) -> bool {
+        // An observed number could never grow if all keys belonged to a tenant that is kept below it.
+        let Handlers::Configured(handlers) = self.handlers else { return true };
+        let Some(calls) = tenant.and_then(|tenant| self.by_tenant.get(&tenant)) else { return true };
+        // The handler that asks is free, even if the application has more than it has configured.
+        let free_handlers = handlers.saturating_sub(self.running.len()).max(1);
+        *calls < TENANT_CALLS_PER_FREE_HANDLER * free_handlers || mutant!(TenantTakesAllHandlers)
+    }
+
     pub(super) fn start(&mut self, lane: Lane, turn: Turn, batch: &Batch, now: Duration) -> StartedBatch {
         self.started += 1;
         let call = StartedBatch {
@@ -133,7 +159,10 @@ impl RunningBatches {
             has_retries: batch.has_retries,
             has_prime_suspect: batch.has_prime_suspect,
         };
-        self.running.insert(call.number, RunningBatch { call, unsettled: batch.len });
+        self.running.insert(call.number, RunningBatch { call, unsettled: batch.len, tenant: batch.tenant });
+        if let Some(tenant) = batch.tenant {
+            *self.by_tenant.entry(tenant).or_default() += 1;
+        }
         self.retries += usize::from(lane == Lane::Retry);
         call
     }
@@ -165,7 +194,15 @@ impl RunningBatches {
     }
 
     fn end(&mut self, number: u64) -> Option<StartedBatch> {
-        let RunningBatch { call, .. } = self.running.remove(&number)?;
+        let RunningBatch { call, tenant, .. } = self.running.remove(&number)?;
+        if let Some(tenant) = tenant
+            && let Some(calls) = self.by_tenant.get_mut(&tenant)
+        {
+            *calls -= 1;
+            if *calls == 0 {
+                self.by_tenant.remove(&tenant);
+            }
+        }
         self.retries -= usize::from(call.lane == Lane::Retry);
         Some(call)
     }

@@ -16,7 +16,7 @@ use super::rotation::Rotation;
 use super::running::{RunningBatches, StartedBatch};
 use super::shard::Shard;
 use super::slot::{Disposition, Failure, Pool, Slot};
-use super::tenant_lane::TenantLane;
+use super::tenant_queue::TenantQueue;
 use crate::model::ids::ShardId;
 use crate::model::settings::{BatchLimits, Settings};
 use crate::model::watermarks::Watermarks;
@@ -94,9 +94,9 @@ pub(crate) struct Scheduler {
     charged_bytes: usize,
     /// The shards that have a ready key in [`Lane::Fresh`].
     rotation: Rotation<ShardId>,
-    pub(super) tenant_lane: TenantLane<KeyId>,
-    /// The ready keys of the other two lanes.
-    pub(super) fair_queues: PerLane<FairQueue<KeyId>>,
+    pub(super) tenant_lane: TenantQueue<KeyId>,
+    pub(super) backlog_lane: FairQueue<KeyId>,
+    pub(super) retry_lane: TenantQueue<KeyId>,
     debts: Debts,
     backlog_turns: BacklogTurns,
     /// The length of each lane's last call.
@@ -120,8 +120,9 @@ impl Scheduler {
             parked_weight: 0,
             charged_bytes: 0,
             rotation: Rotation::default(),
-            tenant_lane: TenantLane::new(),
-            fair_queues: PerLane::default(),
+            tenant_lane: TenantQueue::new(),
+            backlog_lane: FairQueue::default(),
+            retry_lane: TenantQueue::new(),
             debts: Debts::default(),
             backlog_turns: BacklogTurns::default(),
             last_call_of: PerLane::default(),
@@ -217,14 +218,24 @@ impl Scheduler {
 
         for change in buffer.lane_changes.drain(..) {
             match change {
-                LaneChange::Join(lane, queue, start) => {
-                    self.fair_queues[lane].push(KeyId { shard: id, queue }, start);
+                LaneChange::Join(lane, queue, place, start) => {
+                    let key = KeyId { shard: id, queue };
+                    match lane {
+                        Lane::Fresh => {}
+                        Lane::Tenant => self.tenant_lane.push(key, place, start),
+                        Lane::Backlog => self.backlog_lane.push(key, start),
+                        Lane::Retry => self.retry_lane.push(key, place, start),
+                    }
                 }
-                LaneChange::JoinTenant(place, queue, start) => {
-                    self.tenant_lane.push(KeyId { shard: id, queue }, place, start);
+                LaneChange::Leave(lane, queue) => {
+                    let key = KeyId { shard: id, queue };
+                    match lane {
+                        Lane::Fresh => {}
+                        Lane::Tenant => self.tenant_lane.remove(key),
+                        Lane::Backlog => self.backlog_lane.remove(key),
+                        Lane::Retry => self.retry_lane.remove(key),
+                    }
                 }
-                LaneChange::Leave(Lane::Tenant, queue) => self.tenant_lane.remove(KeyId { shard: id, queue }),
-                LaneChange::Leave(lane, queue) => self.fair_queues[lane].remove(KeyId { shard: id, queue }),
             }
         }
         let has_fresh_key = buffer.next_fresh().is_some();
@@ -317,12 +328,18 @@ impl Scheduler {
         self.has_work_in(Lane::Fresh) || self.has_work_in(Lane::Tenant) || self.has_work_in(Lane::Backlog)
     }
 
+    /// Returns whether keys are ready that may not start, because their tenants run too many calls.
+    pub(crate) fn keeps_handlers_from_tenants(&self) -> bool {
+        !self.tenant_lane.is_empty() && !self.has_work_in(Lane::Tenant)
+    }
+
     fn has_work_in(&self, lane: Lane) -> bool {
+        let may_start = |tenant| self.calls.has_room_for_tenant(tenant);
         match lane {
             Lane::Fresh => !self.rotation.is_empty(),
-            Lane::Tenant => !self.tenant_lane.is_empty(),
-            Lane::Backlog => !self.fair_queues[lane].is_empty(),
-            Lane::Retry => !self.fair_queues[lane].is_empty() && self.calls.has_room_for_retry(),
+            Lane::Tenant => self.tenant_lane.has_key(may_start),
+            Lane::Backlog => !self.backlog_lane.is_empty(),
+            Lane::Retry => self.retry_lane.has_key(may_start) && self.calls.has_room_for_retry(),
         }
     }
 
@@ -338,25 +355,28 @@ impl Scheduler {
     ) -> Option<StartedBatch> {
         self.end_timed_out(now);
         self.calls.observe_receivers(free_handlers, now);
-        let lane = self.next_lane(now)?;
-        let turn = if lane == Lane::Backlog { self.backlog_turns.next_turn() } else { Turn::Fair };
         let mut batch = Batch::new(limits, self.retry_batch_size);
-        // A tenant that makes its batch fail would send the others to the end of the waiting retries.
-        let may_mix_tenants = self.fair_queues[Lane::Retry].is_empty();
-        if lane == Lane::Tenant && !may_mix_tenants {
-            batch.only_tenant = self.tenant_lane.next_tenant();
-        }
-        self.fill(&mut batch, lane, turn, now, &mut hand_out);
+        let (lane, turn) = loop {
+            let lane = self.next_lane(now)?;
+            let turn = if lane == Lane::Backlog { self.backlog_turns.next_turn() } else { Turn::Fair };
+            self.fill(&mut batch, lane, turn, now, &mut hand_out);
+            if batch.len > 0 {
+                break (lane, turn);
+            }
+            // The lane is empty now if all of its keys have had to move to the tenants' lane.
+            if self.has_work_in(lane) {
+                return None;
+            }
+        };
         // Without tenants, these two lanes would be one. Dividing them must not make batches shorter.
         match lane {
-            Lane::Fresh if may_mix_tenants && self.has_work_in(Lane::Tenant) => {
+            Lane::Fresh if self.may_mix_tenants() && self.has_work_in(Lane::Tenant) => {
                 self.fill(&mut batch, Lane::Tenant, turn, now, &mut hand_out)
             }
-            Lane::Tenant if may_mix_tenants => self.fill(&mut batch, Lane::Fresh, turn, now, &mut hand_out),
+            Lane::Tenant if self.may_mix_tenants() => {
+                self.fill(&mut batch, Lane::Fresh, turn, now, &mut hand_out)
+            }
             Lane::Fresh | Lane::Tenant | Lane::Backlog | Lane::Retry => {}
-        }
-        if batch.len == 0 {
-            return None;
         }
         if free_handlers == 1 {
             self.calls.observe_last_receiver(now);
@@ -366,6 +386,11 @@ impl Scheduler {
             self.backlog_turns.start_call(turn, batch.expected_time);
         }
         Some(self.calls.start(lane, turn, &batch, now))
+    }
+
+    /// A tenant that makes its batch fail would send the others to the end of the waiting retries.
+    fn may_mix_tenants(&self) -> bool {
+        self.retry_lane.is_empty()
     }
 
     /// Stops counting the calls that have reached `handler_timeout`.
@@ -382,8 +407,10 @@ impl Scheduler {
 
     fn next_lane(&mut self, now: Duration) -> Option<Lane> {
         let Some(lane) = self.debts.next_lane(|lane| self.has_work_in(lane)) else {
-            // A handler is left over, so no lane has had less than it wanted.
-            if !Lane::ALL.into_iter().any(|lane| self.is_expected(lane, now)) {
+            // A handler is left over, so no lane has had less than it wanted. That is not so while the lanes
+            // compete for the calls that one tenant may run.
+            let is_work_expected = Lane::ALL.into_iter().any(|lane| self.is_expected(lane, now));
+            if !is_work_expected && !self.keeps_handlers_from_tenants() {
                 self.debts = Debts::default();
                 self.backlog_turns = BacklogTurns::default();
             }
@@ -427,18 +454,23 @@ impl Scheduler {
         while !batch.is_full()
             && let Some(key) = self.next_key(batch, lane, turn, now)
         {
+            if self.is_tenant_at_limit(key) {
+                self.update(key.shard, |shard| shard.buffer.move_to_tenant_lane(key.queue));
+                continue;
+            }
             let former_len = batch.len;
             let former_time = batch.expected_time;
             let hand_out = |slot, is_first| hand_out(Taken { key, slot, is_first });
             if !self.update(key.shard, |shard| shard.take(key.queue, batch, now, hand_out)) {
                 return;
             }
+            let messages = batch.len - former_len;
+            let expected_time = batch.expected_time - former_time;
             match lane {
                 Lane::Fresh => {}
-                Lane::Tenant => {
-                    self.tenant_lane.start(key, batch.len - former_len, batch.expected_time - former_time)
-                }
-                Lane::Backlog | Lane::Retry => self.fair_queues[lane].start(key, turn),
+                Lane::Tenant => self.tenant_lane.start(key, messages, expected_time),
+                Lane::Backlog => self.backlog_lane.start(key, turn),
+                Lane::Retry => self.retry_lane.start(key, messages, expected_time),
             }
             if self.settings.key_batch_size.is_some() && !mutant!(MixKeys) {
                 batch.close();
@@ -446,18 +478,27 @@ impl Scheduler {
         }
     }
 
+    /// Returns whether a key may not start because of its tenant's other calls. Only the lanes that know no
+    /// tenants offer such a key.
+    fn is_tenant_at_limit(&self, key: KeyId) -> bool {
+        self.calls.has_tenants()
+            && !self.calls.has_room_for_tenant(self.shard(key.shard).buffer.tenant_of(key.queue))
+    }
+
     fn next_key(&mut self, batch: &Batch, lane: Lane, turn: Turn, now: Duration) -> Option<KeyId> {
+        let may_start = |tenant| self.calls.has_room_for_tenant(tenant);
         match lane {
             Lane::Fresh => {
                 let shard = self.rotation.current(now)?;
                 let queue = self.shard(shard).buffer.next_fresh()?;
                 Some(KeyId { shard, queue })
             }
-            Lane::Tenant => {
-                let tenant = batch.only_tenant.or_else(|| self.tenant_lane.next_tenant())?;
-                self.tenant_lane.next_key(tenant)
+            Lane::Tenant if batch.len > 0 && !self.may_mix_tenants() => {
+                self.tenant_lane.next_key_of(batch.tenant)
             }
-            Lane::Backlog | Lane::Retry => self.fair_queues[lane].keys(turn).next(),
+            Lane::Tenant => self.tenant_lane.next_key(may_start),
+            Lane::Backlog => self.backlog_lane.keys(turn).next(),
+            Lane::Retry => self.retry_lane.next_key(may_start),
         }
     }
 
@@ -486,7 +527,11 @@ impl Scheduler {
             shard.settle(key.queue, settlement, now);
             shard.expect_more(call.lane, now);
         });
-        self.tenant_lane.settle(key, handler_time);
+        match call.lane {
+            Lane::Fresh | Lane::Tenant => self.tenant_lane.settle(key, handler_time),
+            Lane::Backlog => {}
+            Lane::Retry => self.retry_lane.settle(key, handler_time),
+        }
         if let Some(call) = self.calls.settle_message(call) {
             self.end_call(&call, now);
         }

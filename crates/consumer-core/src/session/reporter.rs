@@ -271,7 +271,8 @@ impl Reporter {
             catching_up_id: summary.catching_up_id,
             handlers_taken: handlers_taken.filter(|_| shard.has_unfinished()),
             has_idle_handlers: (!summary.keys.is_empty() || queued_id.is_some())
-                && context.consumer.idle_handlers > 0,
+                && context.consumer.idle_handlers > 0
+                && !context.consumer.scheduler.keeps_handlers_from_tenants(),
             has_unread: shard.buffer.has_unread(),
             unlisted_id: shard.buffer.oldest_unlisted().filter(|_| !mutant!(UnlistedKeysNotReported)),
             keys: summary.keys,

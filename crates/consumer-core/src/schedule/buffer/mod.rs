@@ -48,7 +48,7 @@ use super::lane::Lane;
 use super::ledger::{Ledger, Room};
 use super::retained_call::RetainedCall;
 use super::slot::{Failure, Parked, Pool, Slot};
-use super::tenant_lane::Place;
+use super::tenant_queue::Place;
 use crate::model::ids::TenantId;
 use crate::model::retry::Attempts;
 use crate::model::watermarks::{Admission, Watermarks};
@@ -64,8 +64,7 @@ pub(crate) type QueueId = Option<u64>;
 /// A change to one of the consumer's fair queues, which hold the ready keys that are not fresh.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum LaneChange {
-    Join(Lane, QueueId, Start),
-    JoinTenant(Place, QueueId, Start),
+    Join(Lane, QueueId, Place, Start),
     Leave(Lane, QueueId),
 }
 
@@ -375,12 +374,9 @@ impl Buffer {
             NextStep::Join(Lane::Fresh, first_id) => {
                 self.fresh.insert((first_id, queue_id));
             }
-            NextStep::Join(Lane::Tenant, _) => {
-                let join = |place| LaneChange::JoinTenant(place, queue_id, queue.start_in_lane());
-                self.lane_changes.extend(queue.place().map(join));
-            }
             NextStep::Join(lane, _) => {
-                self.lane_changes.push(LaneChange::Join(lane, queue_id, queue.start_in_lane()));
+                let join = LaneChange::Join(lane, queue_id, queue.place_in(lane), queue.start_in_lane());
+                self.lane_changes.push(join);
             }
         }
         self.may_have_overdue |= queue.state() == KeyState::Held(HeldBy::OverdueCall);

@@ -149,6 +149,16 @@ impl Tenants {
 }
 
 impl Buffer {
+    pub(in crate::schedule) fn tenant_of(&self, queue_id: QueueId) -> Option<TenantId> {
+        self.queues.get(&queue_id)?.tenant
+    }
+
+    /// Has a ready key wait for its tenant's turn.
+    pub(in crate::schedule) fn move_to_tenant_lane(&mut self, queue_id: QueueId) {
+        self.withdraw(queue_id);
+        self.update_queue(queue_id, |queue, _, _| queue.move_to_tenant_lane());
+    }
+
     /// Describes the tenants with the most waiting messages, if any has a backlog.
     pub(crate) fn tenant_report(&self) -> Option<TenantReport> {
         let separator = self.tenants.separator.clone()?;

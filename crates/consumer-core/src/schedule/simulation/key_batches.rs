@@ -36,12 +36,13 @@ fn messages_behind_a_long_call_come_together() {
 
 #[test]
 fn messages_of_keys_that_wait_for_a_handler_come_together() {
-    for has_tenants in [false, true] {
+    // A lone tenant gets three quarters of the handlers.
+    for (has_tenants, first_calls) in [(false, 16), (true, 12)] {
         let messages = (0..2_000).flat_map(|key| conversation(key, seconds(2), 4));
         let messages = messages.map(|message| Message { tenant: Some(0), ..message });
         let mut world = world(Setup { has_tenants, ..per_key(100) }, messages);
         world.run_to_end();
-        assert_eq!(world.calls.len(), 2_000 + world.setup.concurrency);
+        assert_eq!(world.calls.len(), 2_000 + first_calls);
     }
 }
 

@@ -15,6 +15,7 @@
 //! | `backlog` | Tests that no key of the backlog lane starves |
 //! | `memory` | Tests that retries leave other keys their memory |
 //! | `tenants` | Tests that one tenant's flood delays only that tenant |
+//! | `slow_tenants` | Tests that one tenant's slow calls leave handlers for the others |
 //! | `key_batches` | Tests that a batch per key has all of its key's waiting messages |
 //! | `mutants` | Seeded mistakes, which those tests must catch |
 //!
@@ -30,6 +31,7 @@ mod memory;
 mod mutants;
 mod oracle;
 mod random;
+mod slow_tenants;
 mod table;
 mod tasks;
 mod tenants;

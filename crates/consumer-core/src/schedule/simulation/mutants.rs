@@ -2,7 +2,7 @@
 
 use std::panic::catch_unwind;
 
-use super::{backlog, fairness, isolation, key_batches, memory, random, tenants};
+use super::{backlog, fairness, isolation, key_batches, memory, random, slow_tenants, tenants};
 use crate::mutants::{Mutant, activate};
 
 fn with<T>(mutant: Mutant, run: impl FnOnce() -> T) -> T {
@@ -32,7 +32,7 @@ fn random_schedules_catch_broken_rules() {
 
 #[test]
 fn scenarios_catch_unfair_turns() {
-    let scenarios: [(Mutant, fn()); 22] = [
+    let scenarios: [(Mutant, fn()); 23] = [
         (Mutant::CountCalls, isolation::key_that_fails_once_catches_up_beside_keys_that_time_out),
         (Mutant::RetriesTakeAllHandlers, isolation::keys_that_time_out_leave_handlers_for_the_others),
         (Mutant::MixRetries, isolation::retry_shares_no_batch_with_keys_that_time_out),
@@ -53,6 +53,7 @@ fn scenarios_catch_unfair_turns() {
         (Mutant::NeverWait, fairness::handlers_that_outrun_redis_keep_their_turn),
         (Mutant::CountCalls, fairness::busy_keys_share_time_rather_than_calls),
         (Mutant::FreshFirst, fairness::retry_does_not_wait_for_a_backlog),
+        (Mutant::TenantTakesAllHandlers, slow_tenants::one_or_two_slow_tenants_delay_no_other),
         (Mutant::TenantsShareCalls, tenants::slow_calls_win_a_flood_no_more_handlers),
         (Mutant::FewestRunningAlone, tenants::call_that_hangs_does_not_stop_its_tenant),
         (Mutant::StartPartialBatch, key_batches::batch_may_need_several_fetches),

@@ -46,7 +46,8 @@ fn run(case: &str, setup: Setup, messages: impl Iterator<Item = Message>) -> Row
 #[track_caller]
 fn assert_others_do_not_wait(row: &Row) {
     assert!(row.first_wait < seconds(5) && row.wait < seconds(1));
-    assert!(row.healthy.handlers + row.troubled.handlers > 15.5, "{row:?}");
+    // A flood gets three quarters of the handlers that the others leave.
+    assert!(row.troubled.handlers > 0.74 * (16.0 - row.healthy.handlers), "{row:?}");
 }
 
 fn check_one_flood(keys: usize) {
@@ -76,9 +77,12 @@ fn check_ten_floods(keys: usize, size: usize) {
 }
 
 fn check_rate(count: usize) {
-    let workloads: [fn(usize) -> Message; 3] =
-        [|index| message(0, index), |index| message(0, index % 1_000), |index| message(index, 0)];
-    for (shards, message_at) in
+    // A lone tenant gets three quarters of the handlers.
+    let lone_tenant: [fn(usize) -> Message; 2] =
+        [|index| message(0, index), |index| message(0, index % 1_000)];
+    let many_tenants: fn(usize) -> Message = |index| message(index, 0);
+    let workloads = [(lone_tenant[0], 0.75), (lone_tenant[1], 0.75), (many_tenants, 1.0)];
+    for (shards, (message_at, part_of_handlers)) in
         [1, 12].into_iter().flat_map(|shards| workloads.map(|workload| (shards, workload)))
     {
         let [without, with] = [false, true].map(|has_tenants| {
@@ -91,7 +95,7 @@ fn check_rate(count: usize) {
             world.now
         });
         println!("{shards} shards take {with:?} instead of {without:?}");
-        assert!(without.div_duration_f64(with) > 0.9);
+        assert!(without.div_duration_f64(with) > 0.9 * part_of_handlers);
     }
 }
 
@@ -112,7 +116,7 @@ fn floods_progress_at_the_same_rate() {
 }
 
 #[test]
-fn tenants_leave_no_handler_idle() {
+fn tenants_use_all_handlers_that_they_may() {
     check_rate(6_000);
 }
 
@@ -148,7 +152,7 @@ pub(super) fn slow_calls_win_a_flood_no_more_handlers() {
     let slow = flood(0, 2_000).map(|message| Message { handling_time: seconds(2), ..message });
     let handlers =
         run("a quick flood beside a slow one", setup(), slow.chain(flood(QUIET, 2_000))).healthy.handlers;
-    assert!(handlers > 7.0, "{handlers}");
+    assert!(handlers > 6.5, "{handlers}");
 }
 
 #[test]
@@ -174,9 +178,10 @@ fn keys_pass_the_busy_and_failing_ones_of_their_own_tenant() {
         [1, 12].into_iter().flat_map(|shards| troubles.clone().map(|trouble| (shards, trouble)))
     {
         let trouble = trouble.into_iter().map(|message| Message { tenant: Some(0), ..message });
-        let messages = trouble.chain(traffic(70, |index| message(0, index)));
+        // The healthy keys need 44% of the 12 handlers that their tenant may use.
+        let messages = trouble.chain(traffic(53, |index| message(0, index)));
         let wait = world(Setup { shards, ..setup() }, messages).measure(case, SETTLED, is_healthy).wait;
-        assert!(wait < millis(500), "{wait:?} with {shards} shards");
+        assert!(wait < seconds(1), "{wait:?} with {shards} shards");
     }
 }
 

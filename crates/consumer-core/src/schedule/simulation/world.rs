@@ -145,7 +145,8 @@ impl World {
             let waiting_in = |lane: Lane| {
                 let keys: Vec<_> = match lane {
                     Lane::Tenant => self.scheduler.tenant_lane.keys().collect(),
-                    _ => self.scheduler.fair_queues[lane].keys(Turn::Fair).collect(),
+                    Lane::Retry => self.scheduler.retry_lane.keys().collect(),
+                    _ => self.scheduler.backlog_lane.keys(Turn::Fair).collect(),
                 };
                 keys.into_iter().filter(|key| key.shard == tasks.id).map(|key| key.queue).collect()
             };

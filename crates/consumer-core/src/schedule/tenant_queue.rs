@@ -1,10 +1,12 @@
-//! Divides the handlers of [`Lane::Tenant`] equally among the tenants, across all shards.
+//! Divides the handlers of a lane equally among the tenants, across all shards.
+//!
+//! [`Lane::Tenant`] and [`Lane::Retry`] each have such a queue. The keys without a tenant count as one tenant.
 //!
 //! Half of them go to the tenant with the fewest running keys, so that slow calls win a tenant no more
 //! handlers. The other half go to the tenants in rotation, so that a call which hangs does not stop its tenant.
 //! The rotation shares time rather than calls, because a single handler cannot be divided.
 //!
-//! Each tenant has a [`Lane::Fresh`] and a [`Lane::Backlog`] of its own, in which its busy keys make way for
+//! In [`Lane::Tenant`], each tenant has a [`Lane::Fresh`] and a [`Lane::Backlog`] of its own, in which its busy keys make way for
 //! its other keys.
 
 use std::collections::BTreeMap;
@@ -17,10 +19,10 @@ use super::fair_queue::{FairQueue, Start, Turn};
 use super::lane::{Debts, Lane, PerLane};
 use crate::model::ids::TenantId;
 
-/// Where a key waits within [`Lane::Tenant`].
+/// Where a key waits within a [`TenantQueue`].
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Place {
-    pub(super) tenant: TenantId,
+    pub(super) tenant: Option<TenantId>,
     /// One of the tenant's own lanes.
     pub(super) lane: Lane,
 }
@@ -49,15 +51,15 @@ struct RunningKey {
 }
 
 #[derive(Debug)]
-pub(super) struct TenantLane<K> {
-    tenants: HashMap<TenantId, Tenant<K>>,
+pub(super) struct TenantQueue<K> {
+    tenants: HashMap<Option<TenantId>, Tenant<K>>,
     ready: HashMap<K, Place>,
     running: HashMap<K, RunningKey>,
     running_from_rotation: usize,
     /// The tenants that have a ready key.
-    rotation: FairQueue<TenantId>,
+    rotation: FairQueue<Option<TenantId>>,
     /// The same tenants by their numbers of running keys, and then by their sequence numbers.
-    by_running: BTreeMap<(usize, u64), TenantId>,
+    by_running: BTreeMap<(usize, u64), Option<TenantId>>,
     last_sequence: u64,
 }
 
@@ -82,9 +84,9 @@ impl<K: Copy + Eq + Hash> Tenant<K> {
     }
 }
 
-impl<K: Copy + Eq + Hash> TenantLane<K> {
+impl<K: Copy + Eq + Hash> TenantQueue<K> {
     pub(super) fn new() -> Self {
-        TenantLane {
+        TenantQueue {
             tenants: HashMap::default(),
             ready: HashMap::default(),
             running: HashMap::default(),
@@ -107,13 +109,18 @@ impl<K: Copy + Eq + Hash> TenantLane<K> {
 
     /// Adds a key that has become ready.
     pub(super) fn push(&mut self, key: K, place: Place, start: Start) {
-        let start = match (place.lane, start) {
+        let start_in_tenant = match (place.lane, start) {
             // Without a cost, the keys go in order of arrival.
             (Lane::Fresh, Start::After { work, .. }) => Start::After { cost: Duration::ZERO, work },
             _ => start,
         };
         self.ready.insert(key, place);
-        self.update(place.tenant, |tenant| tenant.ready[place.lane].push(key, start));
+        let is_new_tenant = !self.tenants.contains_key(&place.tenant);
+        self.update(place.tenant, |tenant| tenant.ready[place.lane].push(key, start_in_tenant));
+        // Nothing else is known of a new tenant. A key that has had its turn has also had its tenant's.
+        if is_new_tenant || start == Start::First {
+            self.rotation.push(place.tenant, start);
+        }
     }
 
     /// Removes a key that is no longer ready.
@@ -128,17 +135,23 @@ impl<K: Copy + Eq + Hash> TenantLane<K> {
         is_turn && !mutant!(FewestRunningAlone)
     }
 
-    /// Returns the tenant whose turn it is.
-    pub(super) fn next_tenant(&self) -> Option<TenantId> {
-        if self.is_turn_of_rotation() {
-            self.rotation.keys(Turn::Fair).next()
+    /// Returns the key whose turn it is, among those of the tenants that `may_start` selects.
+    pub(super) fn next_key(&self, may_start: impl Fn(Option<TenantId>) -> bool) -> Option<K> {
+        let id = if self.is_turn_of_rotation() {
+            self.rotation.keys(Turn::Fair).find(|id| may_start(*id))?
         } else {
-            self.by_running.values().next().copied()
-        }
+            self.by_running.values().copied().find(|id| may_start(*id))?
+        };
+        self.next_key_of(id)
+    }
+
+    /// Returns whether a tenant that `may_start` selects has a ready key.
+    pub(super) fn has_key(&self, may_start: impl Fn(Option<TenantId>) -> bool) -> bool {
+        !self.is_empty() && self.rotation.keys(Turn::Fair).any(may_start)
     }
 
     /// Returns the key whose turn it is within a tenant.
-    pub(super) fn next_key(&self, id: TenantId) -> Option<K> {
+    pub(super) fn next_key_of(&self, id: Option<TenantId>) -> Option<K> {
         let tenant = self.tenants.get(&id)?;
         let lane = tenant.next_lane()?;
         tenant.ready[lane].keys(tenant.turn_in(lane)).next()
@@ -184,7 +197,7 @@ impl<K: Copy + Eq + Hash> TenantLane<K> {
     }
 
     /// Applies a change to a tenant, which is created if it is missing, and removed if it ends up without keys.
-    fn update(&mut self, id: TenantId, change: impl FnOnce(&mut Tenant<K>)) {
+    fn update(&mut self, id: Option<TenantId>, change: impl FnOnce(&mut Tenant<K>)) {
         let tenant = self.tenants.entry(id).or_insert_with(|| {
             self.last_sequence += 1;
             Tenant::new(self.last_sequence)
