@@ -106,6 +106,41 @@ pub(super) fn handlers_that_outrun_redis_keep_their_turn() {
 }
 
 #[test]
+fn flood_that_outruns_redis_keeps_its_turn() {
+    let quick = (0..10_000).map(|index| Message {
+        tenant: Some(0),
+        ..Message::new(FIRST_HEALTHY_KEY + index, Duration::from_micros(200))
+    });
+    let setup = Setup { shards: 1, round_trip: millis(20), has_tenants: true, ..without_backoff(1) };
+    let mut world = world(setup, failing_keys(3, seconds(2)).chain(quick));
+    world.measure("a flood that outruns Redis", Duration::ZERO..seconds(20), is_healthy);
+    assert_eq!(world.calls_with(is_healthy).count(), 10_000);
+}
+
+#[test]
+fn quick_busy_keys_do_not_wait_for_the_reads_of_others() {
+    let busy = (0..8_000).map(|index| Message { route: 1, ..Message::new(index % 16, millis(5)) });
+    let fresh = (0..3_000).map(|index| Message {
+        route: 0,
+        published_at: seconds(1),
+        ..Message::new(FIRST_HEALTHY_KEY + index, Duration::from_micros(50))
+    });
+    let mut world = world(Setup { shards: 2, round_trip: millis(20), ..Setup::default() }, busy.chain(fresh));
+    let row = world.measure("busy keys beside slow reads", seconds(1)..seconds(2), is_healthy);
+    assert!(row.troubled.handlers > 15.0);
+}
+
+#[test]
+fn healthy_keys_do_not_pay_for_a_long_job() {
+    let end = seconds(150);
+    let busy = (0..6_000).map(|index| Message::new(index % 8, millis(100)));
+    let job = Message { published_at: seconds(5), ..Message::new(99, seconds(120)) };
+    let messages = busy.chain([job]).chain(light_traffic(end));
+    let mut world = world(Setup { concurrency: 4, ..Setup::default() }, messages);
+    assert!(world.measure("a job of 120 s beside busy keys", seconds(10)..end, is_healthy).wait < seconds(1));
+}
+
+#[test]
 fn no_handler_waits_for_a_read_for_which_there_is_no_room() {
     let message = |number: usize| Message {
         key: number.is_multiple_of(2).then_some(number),

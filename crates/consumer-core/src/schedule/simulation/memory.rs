@@ -81,6 +81,14 @@ pub(super) fn quick_retry_is_fetched_before_those_that_time_out() {
     assert!(world.calls_with(is_healthy).count() == 2 && wait <= seconds(5));
 }
 
+#[test]
+fn retry_fetches_none_of_the_messages_behind_it() {
+    let backlogs = (0..200).flat_map(|_| failing_keys(50, millis(10)));
+    let mut world = world(setup(4), backlogs);
+    world.measure("50 failing keys with backlogs", Duration::ZERO..seconds(20), is_healthy);
+    assert!(world.fetches.iter().sum::<usize>() <= world.calls.len());
+}
+
 /// Each shard holds one retry that is larger than its share.
 #[test]
 fn large_retries_of_many_shards_leave_a_budget_for_reading() {

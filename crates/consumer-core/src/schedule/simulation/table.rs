@@ -46,7 +46,8 @@ impl World {
         let Setup { shards, concurrency, limits, is_pull, share, .. } = self.setup;
         println!(
             "| {case} | {shards} shards, {concurrency} {}, batches of {} \
-             | first wait {:.2} s | wait {:.2} s | healthy {:.1}/s | troubled {:.1}/s | {:.1} MiB |",
+             | first wait {:.2} s | wait {:.2} s | healthy {:.1}/s | troubled {:.1}/s | {:.1} MiB \
+             | {} fetches | {} fetched |",
             if is_pull { "receivers" } else { "handlers" },
             limits.messages,
             row.first_wait.as_secs_f64(),
@@ -54,6 +55,8 @@ impl World {
             row.healthy.rate,
             row.troubled.rate,
             self.peak_bytes as f64 / f64::from(1 << 20),
+            self.fetches.len(),
+            self.fetches.iter().sum::<usize>(),
         );
         // A shard can exceed its share by one message for the reader, and by one for a retry.
         let largest = self.messages.iter().map(|message| message.size).max().unwrap();

@@ -180,6 +180,7 @@ impl World {
         self.is_receiver_woken |= self.setup.is_per_key && self.scheduler.has_work();
         if !plan.messages.is_empty() {
             tasks.is_fetching = true;
+            self.fetches.push(plan.messages.len());
             self.after_round_trip(Event::Fetched { shard: index, plan });
         }
     }

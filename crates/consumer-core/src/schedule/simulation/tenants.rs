@@ -3,6 +3,9 @@
 use std::ops::Range;
 use std::time::Duration;
 
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+
 use super::measure::{BATCHES, FIRST_HEALTHY_KEY, failing_keys, is_healthy, world};
 use super::table::Row;
 use super::workload::{Message, Setup, millis, seconds};
@@ -183,6 +186,41 @@ fn keys_pass_the_busy_and_failing_ones_of_their_own_tenant() {
         let wait = world(Setup { shards, ..setup() }, messages).measure(case, SETTLED, is_healthy).wait;
         assert!(wait < seconds(1), "{wait:?} with {shards} shards");
     }
+}
+
+#[test]
+fn steady_key_catches_up_beside_the_busy_keys_of_its_own_tenant() {
+    let busy = (0..2_000).map(|index| Message { tenant: Some(0), ..Message::new(index % 40, seconds(1)) });
+    let steady = traffic(12, |_| Message { handling_time: millis(25), ..message(0, 0) });
+    let mut world = world(Setup { shards: 4, starts_at: seconds(2), ..setup() }, busy.chain(steady));
+    let row =
+        world.measure("a steady key beside 40 busy ones of its tenant", seconds(15)..LENGTH, is_healthy);
+    assert!(row.wait < seconds(1));
+}
+
+#[test]
+fn bursts_pass_floods_that_do_not_fit_into_memory() {
+    let floods =
+        (0..10).flat_map(|tenant| flood(tenant, 320)).map(|message| Message { size: 1_000_000, ..message });
+    // Five keys at a time share a shard, so they wait in the tenants' lane.
+    let bursts = (0..600).map(|index| Message {
+        route: index / 5,
+        size: 100_000,
+        published_at: millis(500) * (index / 15) as u32,
+        handling_time: millis(20),
+        ..message(QUIET, index)
+    });
+    let mut world = world(setup(), floods.chain(bursts));
+    let row = world.measure("bursts beside ten floods of 1 MB", seconds(10)..LENGTH, is_quiet);
+    assert!(row.wait < seconds(1));
+}
+
+#[test]
+fn tenants_with_several_waiting_keys_make_no_batch_shorter() {
+    let mut rng = StdRng::seed_from_u64(0);
+    let messages = (0..4_000).map(|key| message(rng.random_range(0..300), key));
+    let mut world = world(Setup { shards: 1, concurrency: 1, limits: BATCHES, ..setup() }, messages);
+    assert!(world.measure("a backlog of 300 tenants", seconds(1)..seconds(3), |_| true).healthy.rate > 950.0);
 }
 
 #[test]

@@ -63,6 +63,8 @@ pub(super) struct World {
     pub(super) first_parked_at: Option<Duration>,
     /// The most memory that the loaded messages have used at a tick.
     pub(super) peak_bytes: usize,
+    /// The number of messages in each fetch.
+    pub(super) fetches: Vec<usize>,
 }
 
 impl World {
@@ -92,6 +94,7 @@ impl World {
             dead_letters: Vec::new(),
             first_parked_at: None,
             peak_bytes: 0,
+            fetches: Vec::new(),
             messages,
         };
         world.schedule(Duration::ZERO, Event::Published);
