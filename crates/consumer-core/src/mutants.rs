@@ -53,8 +53,6 @@ pub enum Mutant {
     TenantTakesAllHandlers,
     /// Tenants get equally many calls, however long those take.
     TenantsShareCalls,
-    /// The tenant with the fewest running keys always goes first.
-    FewestRunningAlone,
     /// A batch per key is filled up with other keys.
     MixKeys,
     /// A batch per key starts without the key's parked messages.

@@ -1,15 +1,11 @@
-//! Divides the handlers of a lane equally among the tenants, across all shards.
+//! Divides the time of a lane equally among the tenants, across all shards.
 //!
 //! [`Lane::Tenant`] and [`Lane::Retry`] each have such a queue. The keys without a tenant count as one tenant.
-//!
-//! Half of them go to the tenant with the fewest running keys, so that slow calls win a tenant no more
-//! handlers. The other half go to the tenants in rotation, so that a call which hangs does not stop its tenant.
-//! The rotation shares time rather than calls, because a single handler cannot be divided.
+//! A turn costs a tenant the time of its last message, so that slow calls win it no more handlers.
 //!
 //! In [`Lane::Tenant`], each tenant has a [`Lane::Fresh`] and a [`Lane::Backlog`] of its own, in which its busy keys make way for
 //! its other keys.
 
-use std::collections::BTreeMap;
 use std::hash::Hash;
 use std::time::Duration;
 
@@ -37,14 +33,11 @@ struct Tenant<K> {
     running: usize,
     /// The handler time of its last message, which is the cost of its next turn in the rotation.
     last_message_time: Duration,
-    /// Rises with each of its turns.
-    sequence: u64,
 }
 
 #[derive(Debug)]
 struct RunningKey {
     place: Place,
-    is_from_rotation: bool,
     unsettled: usize,
     /// The time that its tenant's lane was charged with in advance, until that is corrected.
     expected_time: Duration,
@@ -55,23 +48,18 @@ pub(super) struct TenantQueue<K> {
     tenants: HashMap<Option<TenantId>, Tenant<K>>,
     ready: HashMap<K, Place>,
     running: HashMap<K, RunningKey>,
-    running_from_rotation: usize,
     /// The tenants that have a ready key.
     rotation: FairQueue<Option<TenantId>>,
-    /// The same tenants by their numbers of running keys, and then by their sequence numbers.
-    by_running: BTreeMap<(usize, u64), Option<TenantId>>,
-    last_sequence: u64,
 }
 
 impl<K: Copy + Eq + Hash> Tenant<K> {
-    fn new(sequence: u64) -> Self {
+    fn new() -> Self {
         Tenant {
             ready: PerLane::default(),
             debts: Debts::default(),
             backlog_turn: Turn::Fair,
             running: 0,
             last_message_time: Duration::ZERO,
-            sequence,
         }
     }
 
@@ -90,10 +78,7 @@ impl<K: Copy + Eq + Hash> TenantQueue<K> {
             tenants: HashMap::default(),
             ready: HashMap::default(),
             running: HashMap::default(),
-            running_from_rotation: 0,
             rotation: FairQueue::default(),
-            by_running: BTreeMap::new(),
-            last_sequence: 0,
         }
     }
 
@@ -130,18 +115,9 @@ impl<K: Copy + Eq + Hash> TenantQueue<K> {
         }
     }
 
-    fn is_turn_of_rotation(&self) -> bool {
-        let is_turn = self.running_from_rotation * 2 <= self.running.len() || mutant!(TenantsShareCalls);
-        is_turn && !mutant!(FewestRunningAlone)
-    }
-
     /// Returns the key whose turn it is, among those of the tenants that `may_start` selects.
     pub(super) fn next_key(&self, may_start: impl Fn(Option<TenantId>) -> bool) -> Option<K> {
-        let id = if self.is_turn_of_rotation() {
-            self.rotation.keys(Turn::Fair).find(|id| may_start(*id))?
-        } else {
-            self.by_running.values().copied().find(|id| may_start(*id))?
-        };
+        let id = self.rotation.keys(Turn::Fair).find(|id| may_start(*id))?;
         self.next_key_of(id)
     }
 
@@ -160,11 +136,7 @@ impl<K: Copy + Eq + Hash> TenantQueue<K> {
     /// Notes that this many `messages` of the [next key](Self::next_key) were handed out.
     pub(super) fn start(&mut self, key: K, messages: usize, expected_time: Duration) {
         let Some(place) = self.ready.remove(&key) else { return };
-        let is_from_rotation = self.is_turn_of_rotation();
-        self.running_from_rotation += usize::from(is_from_rotation);
-        self.running.insert(key, RunningKey { place, is_from_rotation, unsettled: messages, expected_time });
-        self.last_sequence += 1;
-        let sequence = self.last_sequence;
+        self.running.insert(key, RunningKey { place, unsettled: messages, expected_time });
         self.rotation.start(place.tenant, Turn::Fair);
         self.update(place.tenant, |tenant| {
             let turn = tenant.turn_in(place.lane);
@@ -174,7 +146,6 @@ impl<K: Copy + Eq + Hash> TenantQueue<K> {
             }
             tenant.debts.start_call(place.lane, expected_time);
             tenant.running += 1;
-            tenant.sequence = sequence;
         });
     }
 
@@ -186,7 +157,6 @@ impl<K: Copy + Eq + Hash> TenantQueue<K> {
         let expected_time = std::mem::take(&mut running.expected_time);
         let has_ended = running.unsettled == 0;
         if has_ended {
-            self.running_from_rotation -= usize::from(running.is_from_rotation);
             self.running.remove(&key);
         }
         self.update(place.tenant, |tenant| {
@@ -198,18 +168,13 @@ impl<K: Copy + Eq + Hash> TenantQueue<K> {
 
     /// Applies a change to a tenant, which is created if it is missing, and removed if it ends up without keys.
     fn update(&mut self, id: Option<TenantId>, change: impl FnOnce(&mut Tenant<K>)) {
-        let tenant = self.tenants.entry(id).or_insert_with(|| {
-            self.last_sequence += 1;
-            Tenant::new(self.last_sequence)
-        });
-        self.by_running.remove(&(tenant.running, tenant.sequence));
+        let tenant = self.tenants.entry(id).or_insert_with(Tenant::new);
         change(tenant);
         if tenant.next_lane().is_some() {
             if !self.rotation.contains(id) {
                 let cost = if mutant!(TenantsShareCalls) { Duration::ZERO } else { tenant.last_message_time };
                 self.rotation.push(id, Start::After { cost, work: Duration::ZERO });
             }
-            self.by_running.insert((tenant.running, tenant.sequence), id);
             return;
         }
         self.rotation.remove(id);

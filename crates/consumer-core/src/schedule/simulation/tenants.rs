@@ -159,7 +159,7 @@ pub(super) fn slow_calls_win_a_flood_no_more_handlers() {
 }
 
 #[test]
-pub(super) fn call_that_hangs_does_not_stop_its_tenant() {
+fn call_that_hangs_does_not_stop_its_tenant() {
     let mut messages: Vec<Message> = (0..20).flat_map(|tenant| flood(tenant, 300)).collect();
     messages[12].handling_time = seconds(300);
     let is_beside_it = |message: &Message| message.tenant == Some(0) && message.handling_time == CALL;
