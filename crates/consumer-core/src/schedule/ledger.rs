@@ -116,9 +116,7 @@ impl Ledger {
 
     /// Returns how many messages of `size` bytes a window may have, so that all windows of `pool` fit.
     pub(super) fn window_limit(&self, pool: Pool, size: usize) -> usize {
-        // Half of the tenants' pool is kept for the first messages of further keys.
-        let bytes = if pool == Pool::Tenant { self.share_of(pool) / 2 } else { self.share_of(pool) };
-        let bytes_per_key = bytes / self.pools[pool].windows.max(1);
+        let bytes_per_key = self.share_of(pool) / self.pools[pool].windows.max(1);
         (bytes_per_key / size.max(1)).clamp(1, self.max_window)
     }
 
