@@ -85,7 +85,7 @@ pub(super) struct KeyQueue {
     pub(super) is_fresh: bool,
     /// Whether no message has finished since the key was last blocked or held.
     pub(super) has_just_waited: bool,
-    /// The handler time of the key's unbroken backlog, without that of retries.
+    /// The handler time of the key's unbroken backlog.
     pub(super) backlog_time: Duration,
     /// The key's part of its last call, or of the running one as far as that has been settled.
     pub(super) last_call: Duration,
@@ -563,9 +563,7 @@ impl KeyQueue {
         };
         self.last_message_time = handler_time;
         self.last_call += handler_time;
-        if !slot.is_retry() {
-            self.backlog_time += handler_time;
-        }
+        self.backlog_time += handler_time;
         *stored = Slot { pool: stored.pool, ..slot };
         *result = Some(disposition);
         if self.discards_results {
