@@ -565,7 +565,8 @@ impl Call {
         let Some(covered) = self.attempts().find(is_requested) else { return };
         let entry = &covered.taken.slot.entry;
         let has_key = |attempt: &Attempt| attempt.taken.slot.entry.key() == entry.key();
-        // An attempt that is gone was in a lost shard, so it had another key.
+        // A message leaves a running call early only if its shard has moved. The covered message has not
+        // left, so a missing one was in another shard, and had another key.
         let has_one_key = self.attempts.iter().all(|attempt| attempt.as_ref().is_some_and(has_key));
         if !has_one_key && !mutant!(CancelsOtherKeys) {
             return;

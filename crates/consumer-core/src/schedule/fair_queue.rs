@@ -5,7 +5,7 @@
 //! far, and a key goes when that has covered the cost of its last call.
 //!
 //! An equal share among many keys can be less than a healthy key's own rate, so that it never catches up.
-//! The queue therefore has a second order, by waiting work. Each [`Turn`] follows one of the two.
+//! The queue therefore has a second order, by waiting work. Each turn follows one [`QueueOrder`].
 
 use std::collections::BTreeMap;
 use std::hash::Hash;
@@ -24,7 +24,7 @@ pub(super) enum Start {
 
 /// The order that selects the next key of a [`FairQueue`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Turn {
+pub(super) enum QueueOrder {
     /// The key whose cost is covered first.
     #[default]
     Fair,
@@ -32,11 +32,11 @@ pub(super) enum Turn {
     LeastWork,
 }
 
-impl Turn {
+impl QueueOrder {
     pub(super) fn other(self) -> Self {
         match self {
-            Turn::Fair => Turn::LeastWork,
-            Turn::LeastWork => Turn::Fair,
+            QueueOrder::Fair => QueueOrder::LeastWork,
+            QueueOrder::LeastWork => QueueOrder::Fair,
         }
     }
 }
@@ -107,18 +107,18 @@ impl<K: Copy + Eq + Hash> FairQueue<K> {
         self.keys.is_empty()
     }
 
-    /// Returns the keys in the order of `turn`.
-    pub(super) fn keys(&self, turn: Turn) -> impl Iterator<Item = K> {
-        let order = match turn {
-            Turn::Fair => &self.by_virtual_time,
-            Turn::LeastWork => &self.by_work,
+    /// Returns the keys in the order of `order`.
+    pub(super) fn keys(&self, order: QueueOrder) -> impl Iterator<Item = K> {
+        let positions = match order {
+            QueueOrder::Fair => &self.by_virtual_time,
+            QueueOrder::LeastWork => &self.by_work,
         };
-        order.values().copied()
+        positions.values().copied()
     }
 
     /// Removes a key whose call starts. The cost of a fair turn is divided among the waiting keys.
-    pub(super) fn start(&mut self, key: K, turn: Turn) {
-        if let (Some(waiting), Turn::Fair) = (self.keys.get(&key), turn) {
+    pub(super) fn start(&mut self, key: K, order: QueueOrder) {
+        if let (Some(waiting), QueueOrder::Fair) = (self.keys.get(&key), order) {
             self.virtual_time += waiting.cost / u32::try_from(self.keys.len()).unwrap_or(u32::MAX);
         }
         self.remove(key);

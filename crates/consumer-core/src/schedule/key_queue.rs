@@ -51,10 +51,10 @@ pub(super) struct Demand {
     pub(super) messages: usize,
     /// The further messages that wait for a running call of their own key.
     pub(super) behind_calls: usize,
-    /// The keys that count towards the tenant's window, because they are neither busy nor declined.
-    pub(super) window_keys: usize,
+    /// The keys that count towards the tenant's shortlist, because they are neither busy nor declined.
+    pub(super) shortlist_keys: usize,
     /// The size of those keys' first messages.
-    pub(super) window_bytes: usize,
+    pub(super) shortlist_bytes: usize,
 }
 
 impl Demand {
@@ -62,8 +62,8 @@ impl Demand {
     pub(super) fn replace_part(&mut self, former: Demand, new: Demand) {
         self.messages = self.messages - former.messages + new.messages;
         self.behind_calls = self.behind_calls - former.behind_calls + new.behind_calls;
-        self.window_keys = self.window_keys - former.window_keys + new.window_keys;
-        self.window_bytes = self.window_bytes - former.window_bytes + new.window_bytes;
+        self.shortlist_keys = self.shortlist_keys - former.shortlist_keys + new.shortlist_keys;
+        self.shortlist_bytes = self.shortlist_bytes - former.shortlist_bytes + new.shortlist_bytes;
     }
 }
 
@@ -100,10 +100,10 @@ pub(super) struct KeyQueue {
     pub(super) parked: VecDeque<Parked>,
     /// One element for each message handed out from the front of `slots`; `None` until settled.
     taken: VecDeque<Option<Disposition>>,
-    /// How many messages the key may have in memory unless it is fresh. It restarts when the key has to
-    /// wait and grows with each finished message, so that a key that soon waits again wastes few fetches.
-    /// With batches per key, it applies only to retries.
-    window: usize,
+    /// The key's own limit on its window. It falls to 1 when the key has to wait, and grows with each finished
+    /// message, so that a key that soon waits again wastes few fetches. With batches per key, it applies only
+    /// to retries.
+    max_loaded: usize,
     /// False for the messages that run in shard order. Parking those would let the reader find no others.
     has_key: bool,
     /// Whether the messages that are handed out leave the queue whatever their results are.
@@ -130,7 +130,7 @@ impl KeyQueue {
             waiting_bytes: 0,
             parked: VecDeque::new(),
             taken: VecDeque::new(),
-            window: usize::MAX,
+            max_loaded: usize::MAX,
             has_key,
             discards_results: false,
         }
@@ -224,7 +224,7 @@ impl KeyQueue {
     /// Takes in the messages of a key that was deferred.
     pub(super) fn push_deferred(&mut self, messages: Vec<Parked>) {
         self.parked.extend(messages);
-        self.window = 1;
+        self.max_loaded = 1;
         self.move_to_tenant_lane();
     }
 
@@ -239,14 +239,14 @@ impl KeyQueue {
     /// Returns where a key that is ready waits, if its `lane` is divided among the tenants.
     pub(super) fn place_in(&self, lane: Lane) -> Place {
         let lane = match lane {
-            Lane::Tenant if self.counts_towards_window() => Lane::Fresh,
+            Lane::Tenant if self.counts_towards_shortlist() => Lane::Fresh,
             Lane::Tenant => Lane::Backlog,
             Lane::Fresh | Lane::Backlog | Lane::Retry => lane,
         };
         Place { tenant: self.tenant, lane }
     }
 
-    fn counts_towards_window(&self) -> bool {
+    fn counts_towards_shortlist(&self) -> bool {
         !self.is_busy() && self.pool() != Pool::Retry
     }
 
@@ -261,9 +261,9 @@ impl KeyQueue {
             Some(slot) => Some(slot.entry.size),
             None => self.parked.front().map(Parked::size),
         };
-        match first_size.filter(|_| self.counts_towards_window()) {
-            Some(window_bytes) => {
-                Demand { messages: self.len(), behind_calls: 0, window_keys: 1, window_bytes }
+        match first_size.filter(|_| self.counts_towards_shortlist()) {
+            Some(shortlist_bytes) => {
+                Demand { messages: self.len(), behind_calls: 0, shortlist_keys: 1, shortlist_bytes }
             }
             None => Demand { messages: self.len(), ..Demand::default() },
         }
@@ -292,7 +292,7 @@ impl KeyQueue {
 
     /// Returns how many messages of `size` bytes the key may have in memory, including the running ones.
     fn window_len(&self, size: usize, ledger: &Ledger) -> usize {
-        self.window.min(ledger.window_limit(self.pool(), size) + self.taken.len())
+        self.max_loaded.min(ledger.window_limit(self.pool(), size) + self.taken.len())
     }
 
     /// Returns the room for all of the key's next batch, if batches are per key.
@@ -304,7 +304,7 @@ impl KeyQueue {
         };
         if let Some(own_limit) = own_limit {
             // Batches of retries grow beyond their own limits while they are handled, and so does the window.
-            room.messages = room.messages.min(own_limit.max(self.window));
+            room.messages = room.messages.min(own_limit.max(self.max_loaded));
         }
         Some(room)
     }
@@ -337,7 +337,7 @@ impl KeyQueue {
         } else if self.is_in_tenant_lane && !self.is_busy() {
             Pool::Tenant
         } else {
-            Pool::Window
+            Pool::Backlog
         }
     }
 
@@ -365,7 +365,7 @@ impl KeyQueue {
             // A full Redis can refuse the dead letters for long, so the reader must not wait for them.
             self.leave_fresh_lane(ledger);
             // The skipper loads the messages itself.
-            self.window = 1;
+            self.max_loaded = 1;
             if self.slots.is_empty() {
                 self.wait_for(Wait::Payload);
             } else {
@@ -451,7 +451,7 @@ impl KeyQueue {
             return;
         }
         if let Some(batch_limit) = first.batch_limit() {
-            self.window = batch_limit;
+            self.max_loaded = batch_limit;
         }
         let mut room = self
             .whole_batch(ledger)
@@ -487,7 +487,7 @@ impl KeyQueue {
     fn park_all(&mut self, ledger: &mut Ledger) {
         self.is_fresh = false;
         self.has_just_waited = true;
-        self.window = 1;
+        self.max_loaded = 1;
         self.park_after(0, ledger);
     }
 
@@ -504,7 +504,7 @@ impl KeyQueue {
     /// Parks the messages behind a long call. It may never return, so they must not keep their memory.
     pub(super) fn park_behind_call(&mut self, ledger: &mut Ledger) {
         self.is_fresh = false;
-        self.window = self.taken.len();
+        self.max_loaded = self.taken.len();
         self.park_after(self.taken.len(), ledger);
         for slot in &mut self.slots {
             ledger.move_to(Pool::LongCall, slot);
@@ -612,7 +612,7 @@ impl KeyQueue {
     }
 
     fn note_progress(&mut self) {
-        self.window = self.window.saturating_add(1);
+        self.max_loaded = self.max_loaded.saturating_add(1);
         self.forget_first_message();
     }
 
@@ -689,7 +689,7 @@ impl KeyQueue {
         let size = self.parked.front().map_or(0, Parked::size);
         let free = self.window_len(size, ledger).saturating_sub(self.slots.len());
         // Wait until half of the window is free, to keep fetches large.
-        let is_half_free = free * 2 >= self.window.min(ledger.window_limit(self.pool(), size));
+        let is_half_free = free * 2 >= self.max_loaded.min(ledger.window_limit(self.pool(), size));
         let is_due = is_half_free && !self.state.is_blocked();
         if is_due { free } else { 0 }
     }
@@ -709,7 +709,7 @@ impl KeyQueue {
     pub(super) fn load(&mut self, slot: Slot, pool: Pool, ledger: &mut Ledger) {
         let is_next = self.parked.front().is_some_and(|parked| parked.id == slot.entry.position);
         let has_room =
-            self.rest_of_batch(ledger).map_or(self.slots.len() < self.window, |room| room.messages > 0);
+            self.rest_of_batch(ledger).map_or(self.slots.len() < self.max_loaded, |room| room.messages > 0);
         let is_wanted = is_next && pool == self.pool() && has_room && !self.state.is_blocked();
         if is_wanted && let Some(parked) = self.parked.pop_front() {
             self.waiting_bytes += slot.entry.size;

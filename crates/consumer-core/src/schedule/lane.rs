@@ -3,7 +3,7 @@
 use std::ops::{Index, IndexMut};
 use std::time::Duration;
 
-use super::fair_queue::Turn;
+use super::fair_queue::QueueOrder;
 
 /// The most handler time that the other lanes are owed because of calls in [`Lane::Fresh`]. Without this
 /// limit, healthy keys would pay for another key's long job.
@@ -98,37 +98,37 @@ impl Debts {
     }
 }
 
-/// The handler time that each kind of turn has used in [`Lane::Backlog`]. They get half each.
+/// The handler time that each [`QueueOrder`] has used in [`Lane::Backlog`]. They get half each.
 ///
 /// With fair turns alone, a healthy key never catches up beside many busy ones. With the least work
 /// alone, a long backlog never moves among short ones.
 #[derive(Debug, Default)]
-pub(super) struct BacklogTurns {
+pub(super) struct BacklogShares {
     fair: Duration,
     least_work: Duration,
 }
 
-impl BacklogTurns {
-    pub(super) fn next_turn(&self) -> Turn {
+impl BacklogShares {
+    pub(super) fn next_order(&self) -> QueueOrder {
         let is_fair = self.fair <= self.least_work || mutant!(FairQueueAlone);
-        if is_fair && !mutant!(LeastWorkAlone) { Turn::Fair } else { Turn::LeastWork }
+        if is_fair && !mutant!(LeastWorkAlone) { QueueOrder::Fair } else { QueueOrder::LeastWork }
     }
 
     /// Charges a call that starts with the time that it is `expected` to take.
-    pub(super) fn start_call(&mut self, turn: Turn, expected: Duration) {
-        *self.used_by(turn) += expected;
+    pub(super) fn start_call(&mut self, order: QueueOrder, expected: Duration) {
+        *self.used_by(order) += expected;
     }
 
     /// Replaces the `expected` time of a call with the `actual` one.
-    pub(super) fn end_call(&mut self, turn: Turn, expected: Duration, actual: Duration) {
-        let used = self.used_by(turn);
+    pub(super) fn end_call(&mut self, order: QueueOrder, expected: Duration, actual: Duration) {
+        let used = self.used_by(order);
         *used = (*used + actual).saturating_sub(expected);
     }
 
-    fn used_by(&mut self, turn: Turn) -> &mut Duration {
-        match turn {
-            Turn::Fair => &mut self.fair,
-            Turn::LeastWork => &mut self.least_work,
+    fn used_by(&mut self, order: QueueOrder) -> &mut Duration {
+        match order {
+            QueueOrder::Fair => &mut self.fair,
+            QueueOrder::LeastWork => &mut self.least_work,
         }
     }
 }

@@ -82,7 +82,7 @@ impl Ledger {
 
     /// Returns the memory that the loaded messages use, in bytes.
     pub(super) fn bytes(&self) -> usize {
-        let pools = [Pool::ReadAhead, Pool::Window, Pool::Retry, Pool::Tenant, Pool::LongCall];
+        let pools = [Pool::ReadAhead, Pool::Backlog, Pool::Retry, Pool::Tenant, Pool::LongCall];
         pools.into_iter().map(|pool| self.pools[pool].bytes).sum()
     }
 
@@ -110,7 +110,7 @@ impl Ledger {
     pub(super) fn share_of(&self, pool: Pool) -> usize {
         let is_used = |pool: Pool| self.pools[pool].windows > 0 || self.pools[pool].messages > 0;
         let gets_half =
-            pool == Pool::Retry || is_used(Pool::Retry) || (pool == Pool::Tenant && is_used(Pool::Window));
+            pool == Pool::Retry || is_used(Pool::Retry) || (pool == Pool::Tenant && is_used(Pool::Backlog));
         if gets_half { self.window_share() / 2 } else { self.window_share() }
     }
 

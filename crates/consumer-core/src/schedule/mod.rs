@@ -20,7 +20,7 @@
 //! | [`tenant_queue`] | Which tenant's turn it is |
 //! | [`lane`] | Which lane's turn it is |
 //! | [`rotation`], [`fair_queue`] | Which key's turn it is within a lane |
-//! | [`turns`] | Which suspect of a crash may run |
+//! | [`waiting_line`] | Which suspect of a crash may run |
 
 mod batch;
 mod buffer;
@@ -40,7 +40,7 @@ mod shard;
 mod simulation;
 mod slot;
 mod tenant_queue;
-mod turns;
+mod waiting_line;
 
 pub(crate) use self::buffer::{FetchPlan, PageChange, QueueId};
 pub(crate) use self::gate::{OverdueKeys, RetainedMessages};
@@ -52,4 +52,4 @@ pub use self::shard::Progress;
 pub(crate) use self::shard::Shard;
 pub use self::slot::FailedMessage;
 pub(crate) use self::slot::{Disposition, FailingTime, Failure, Isolation, Slot, StoredCount};
-pub(crate) use self::turns::Turns;
+pub(crate) use self::waiting_line::WaitingLine;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use foldhash::HashMap;
 
 use super::batch::Batch;
-use super::fair_queue::Turn;
+use super::fair_queue::QueueOrder;
 use super::key_queue::BUSY_AFTER;
 use super::lane::Lane;
 use crate::model::ids::TenantId;
@@ -20,7 +20,7 @@ const TENANT_CALLS_PER_FREE_HANDLER: usize = 3;
 pub(crate) struct StartedBatch {
     pub(crate) number: u64,
     pub(super) lane: Lane,
-    pub(super) turn: Turn,
+    pub(super) order: QueueOrder,
     pub(crate) started_at: Duration,
     pub(super) expected_time: Duration,
     messages: usize,
@@ -147,12 +147,18 @@ impl RunningBatches {
         *calls < TENANT_CALLS_PER_FREE_HANDLER * free_handlers || mutant!(TenantTakesAllHandlers)
     }
 
-    pub(super) fn start(&mut self, lane: Lane, turn: Turn, batch: &Batch, now: Duration) -> StartedBatch {
+    pub(super) fn start(
+        &mut self,
+        lane: Lane,
+        order: QueueOrder,
+        batch: &Batch,
+        now: Duration,
+    ) -> StartedBatch {
         self.started += 1;
         let call = StartedBatch {
             number: self.started,
             lane,
-            turn,
+            order,
             started_at: now,
             expected_time: batch.expected_time,
             messages: batch.len,

@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use super::batch::{Batch, SLOW_CALL};
 use super::buffer::{FetchPlan, LaneChange, QueueId};
-use super::fair_queue::{FairQueue, Turn};
+use super::fair_queue::{FairQueue, QueueOrder};
 use super::key_queue::Settlement;
-use super::lane::{BacklogTurns, Debts, Lane, PerLane};
+use super::lane::{BacklogShares, Debts, Lane, PerLane};
 use super::ledger::Room;
 use super::rotation::Rotation;
 use super::running::{RunningBatches, StartedBatch};
@@ -98,7 +98,7 @@ pub(crate) struct Scheduler {
     pub(super) backlog_lane: FairQueue<KeyId>,
     pub(super) retry_lane: TenantQueue<KeyId>,
     debts: Debts,
-    backlog_turns: BacklogTurns,
+    backlog_shares: BacklogShares,
     /// The length of each lane's last call.
     last_call_of: PerLane<Duration>,
     calls: RunningBatches,
@@ -124,7 +124,7 @@ impl Scheduler {
             backlog_lane: FairQueue::default(),
             retry_lane: TenantQueue::new(),
             debts: Debts::default(),
-            backlog_turns: BacklogTurns::default(),
+            backlog_shares: BacklogShares::default(),
             last_call_of: PerLane::default(),
             retry_batch_size: 1,
         }
@@ -356,12 +356,13 @@ impl Scheduler {
         self.end_timed_out(now);
         self.calls.observe_receivers(free_handlers, now);
         let mut batch = Batch::new(limits, self.retry_batch_size);
-        let (lane, turn) = loop {
+        let (lane, order) = loop {
             let lane = self.next_lane(now)?;
-            let turn = if lane == Lane::Backlog { self.backlog_turns.next_turn() } else { Turn::Fair };
-            self.fill(&mut batch, lane, turn, now, &mut hand_out);
+            let order =
+                if lane == Lane::Backlog { self.backlog_shares.next_order() } else { QueueOrder::Fair };
+            self.fill(&mut batch, lane, order, now, &mut hand_out);
             if batch.len > 0 {
-                break (lane, turn);
+                break (lane, order);
             }
             // The lane is empty now if all of its keys have had to move to the tenants' lane.
             if self.has_work_in(lane) {
@@ -371,10 +372,10 @@ impl Scheduler {
         // Without tenants, these two lanes would be one. Dividing them must not make batches shorter.
         match lane {
             Lane::Fresh if self.may_mix_tenants() && self.has_work_in(Lane::Tenant) => {
-                self.fill(&mut batch, Lane::Tenant, turn, now, &mut hand_out)
+                self.fill(&mut batch, Lane::Tenant, order, now, &mut hand_out)
             }
             Lane::Tenant if self.may_mix_tenants() => {
-                self.fill(&mut batch, Lane::Fresh, turn, now, &mut hand_out)
+                self.fill(&mut batch, Lane::Fresh, order, now, &mut hand_out)
             }
             Lane::Fresh | Lane::Tenant | Lane::Backlog | Lane::Retry => {}
         }
@@ -383,9 +384,9 @@ impl Scheduler {
         }
         self.debts.start_call(lane, batch.expected_time);
         if lane == Lane::Backlog {
-            self.backlog_turns.start_call(turn, batch.expected_time);
+            self.backlog_shares.start_call(order, batch.expected_time);
         }
-        Some(self.calls.start(lane, turn, &batch, now))
+        Some(self.calls.start(lane, order, &batch, now))
     }
 
     /// A tenant that makes its batch fail would send the others to the end of the waiting retries.
@@ -412,7 +413,7 @@ impl Scheduler {
             let is_work_expected = Lane::ALL.into_iter().any(|lane| self.is_expected(lane, now));
             if !is_work_expected && !self.keeps_handlers_from_tenants() {
                 self.debts = Debts::default();
-                self.backlog_turns = BacklogTurns::default();
+                self.backlog_shares = BacklogShares::default();
             }
             return None;
         };
@@ -444,7 +445,7 @@ impl Scheduler {
         &mut self,
         batch: &mut Batch,
         lane: Lane,
-        turn: Turn,
+        order: QueueOrder,
         now: Duration,
         mut hand_out: impl FnMut(Taken),
     ) {
@@ -452,7 +453,7 @@ impl Scheduler {
             batch.max_bytes = self.settings.max_batch_bytes();
         }
         while !batch.is_full()
-            && let Some(key) = self.next_key(batch, lane, turn, now)
+            && let Some(key) = self.next_key(batch, lane, order, now)
         {
             if self.is_tenant_at_limit(key) {
                 self.update(key.shard, |shard| shard.buffer.move_to_tenant_lane(key.queue));
@@ -469,7 +470,7 @@ impl Scheduler {
             match lane {
                 Lane::Fresh => {}
                 Lane::Tenant => self.tenant_lane.start(key, messages, expected_time),
-                Lane::Backlog => self.backlog_lane.start(key, turn),
+                Lane::Backlog => self.backlog_lane.start(key, order),
                 Lane::Retry => self.retry_lane.start(key, messages, expected_time),
             }
             if self.settings.key_batch_size.is_some() && !mutant!(MixKeys) {
@@ -485,7 +486,7 @@ impl Scheduler {
             && !self.calls.has_room_for_tenant(self.shard(key.shard).buffer.tenant_of(key.queue))
     }
 
-    fn next_key(&mut self, batch: &Batch, lane: Lane, turn: Turn, now: Duration) -> Option<KeyId> {
+    fn next_key(&mut self, batch: &Batch, lane: Lane, order: QueueOrder, now: Duration) -> Option<KeyId> {
         let may_start = |tenant| self.calls.has_room_for_tenant(tenant);
         match lane {
             Lane::Fresh => {
@@ -497,7 +498,7 @@ impl Scheduler {
                 self.tenant_lane.next_key_of(batch.tenant)
             }
             Lane::Tenant => self.tenant_lane.next_key(may_start),
-            Lane::Backlog => self.backlog_lane.keys(turn).next(),
+            Lane::Backlog => self.backlog_lane.keys(order).next(),
             Lane::Retry => self.retry_lane.next_key(may_start),
         }
     }
@@ -542,7 +543,7 @@ impl Scheduler {
         self.last_call_of[call.lane] = elapsed;
         self.debts.end_call(call.lane, call.expected_time, elapsed);
         if call.lane == Lane::Backlog {
-            self.backlog_turns.end_call(call.turn, call.expected_time, elapsed);
+            self.backlog_shares.end_call(call.order, call.expected_time, elapsed);
         }
     }
 

@@ -15,7 +15,7 @@ use super::lane::{Lane, PerLane};
 use super::ledger::Room;
 use super::retained_call::RetainedCall;
 use super::slot::{Pool, Slot, StoredCount};
-use super::turns::Turns;
+use super::waiting_line::WaitingLine;
 use crate::model::entry::Entry;
 use crate::model::settings::{Order, Settings};
 use crate::model::watermarks::Watermarks;
@@ -201,7 +201,7 @@ impl Shard {
     /// Takes in the messages of `plan` that are still pending, in its order.
     pub(crate) fn finish_fetch(&mut self, plan: &FetchPlan, fetched: Vec<Slot>) {
         match plan.pool {
-            Pool::Window => self.expected_until[Lane::Backlog] = Duration::ZERO,
+            Pool::Backlog => self.expected_until[Lane::Backlog] = Duration::ZERO,
             Pool::Tenant => self.expected_until[Lane::Tenant] = Duration::ZERO,
             Pool::ReadAhead | Pool::Retry | Pool::LongCall => {}
         }
@@ -257,7 +257,7 @@ impl Shard {
     /// Asks for, takes or passes on the process's turn for prime suspects, as the member `own` of `turns`.
     ///
     /// Returns whether the turn has moved, so that the shard which has it now may have something to do.
-    pub(crate) fn follow_turns<T: Copy + Eq>(&mut self, turns: &mut Turns<T>, own: T) -> bool {
+    pub(crate) fn follow_turns<T: Copy + Eq>(&mut self, turns: &mut WaitingLine<T>, own: T) -> bool {
         if self.has_suspect_turn {
             if self.running_suspect.is_some() || self.buffer.is_suspect_about_to_start() {
                 return false;
@@ -286,9 +286,9 @@ impl Shard {
         let is_expected = match lane {
             Lane::Fresh => self.buffer.has_unread(),
             Lane::Tenant => {
-                self.buffer.needs_fetch_into(Pool::Tenant) || self.buffer.needs_fetch_into(Pool::Window)
+                self.buffer.needs_fetch_into(Pool::Tenant) || self.buffer.needs_fetch_into(Pool::Backlog)
             }
-            Lane::Backlog => self.buffer.needs_fetch_into(Pool::Window),
+            Lane::Backlog => self.buffer.needs_fetch_into(Pool::Backlog),
             Lane::Retry => false,
         };
         if is_expected {
@@ -302,7 +302,7 @@ impl Shard {
             // Acknowledgements that are in flight make room.
             Lane::Fresh => self.room_to_read(true) > 0 || !self.finished.is_empty(),
             Lane::Tenant => !self.buffer.ledger.pools[Pool::Tenant].is_fetch_waiting,
-            Lane::Backlog | Lane::Retry => !self.buffer.ledger.pools[Pool::Window].is_fetch_waiting,
+            Lane::Backlog | Lane::Retry => !self.buffer.ledger.pools[Pool::Backlog].is_fetch_waiting,
         };
         now < self.expected_until[lane] && can_ask()
     }

@@ -130,7 +130,7 @@ pub(super) enum Pool {
     #[default]
     ReadAhead,
     /// The messages that were fetched again, or whose key is not fresh. The reader goes on past these.
-    Window,
+    Backlog,
     /// The same for the keys that wait for a retry. There can be thousands, and their turns are far apart.
     Retry,
     /// The same for the keys in the tenants' lane, so that a flood takes no memory from other busy keys.
@@ -141,7 +141,7 @@ pub(super) enum Pool {
 
 impl Pool {
     /// The pools into which parked messages are fetched.
-    pub(super) const FETCHED: [Pool; 3] = [Pool::Window, Pool::Retry, Pool::Tenant];
+    pub(super) const FETCHED: [Pool; 3] = [Pool::Backlog, Pool::Retry, Pool::Tenant];
 }
 
 /// One value for each pool.

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use foldhash::HashMap;
 
-use super::fair_queue::{FairQueue, Start, Turn};
+use super::fair_queue::{FairQueue, QueueOrder, Start};
 use super::lane::{Debts, Lane, PerLane};
 use crate::model::ids::TenantId;
 
@@ -29,7 +29,7 @@ struct Tenant<K> {
     ready: PerLane<FairQueue<K>>,
     debts: Debts,
     /// The order that selects the next key of its `Backlog`.
-    backlog_turn: Turn,
+    backlog_order: QueueOrder,
     running: usize,
     /// The handler time of its last message, which is the cost of its next turn in the rotation.
     last_message_time: Duration,
@@ -57,7 +57,7 @@ impl<K: Copy + Eq + Hash> Tenant<K> {
         Tenant {
             ready: PerLane::default(),
             debts: Debts::default(),
-            backlog_turn: Turn::Fair,
+            backlog_order: QueueOrder::Fair,
             running: 0,
             last_message_time: Duration::ZERO,
         }
@@ -67,8 +67,8 @@ impl<K: Copy + Eq + Hash> Tenant<K> {
         self.debts.next_lane(|lane| !self.ready[lane].is_empty())
     }
 
-    fn turn_in(&self, lane: Lane) -> Turn {
-        if lane == Lane::Backlog { self.backlog_turn } else { Turn::Fair }
+    fn order_in(&self, lane: Lane) -> QueueOrder {
+        if lane == Lane::Backlog { self.backlog_order } else { QueueOrder::Fair }
     }
 }
 
@@ -117,32 +117,32 @@ impl<K: Copy + Eq + Hash> TenantQueue<K> {
 
     /// Returns the key whose turn it is, among those of the tenants that `may_start` selects.
     pub(super) fn next_key(&self, may_start: impl Fn(Option<TenantId>) -> bool) -> Option<K> {
-        let id = self.rotation.keys(Turn::Fair).find(|id| may_start(*id))?;
+        let id = self.rotation.keys(QueueOrder::Fair).find(|id| may_start(*id))?;
         self.next_key_of(id)
     }
 
     /// Returns whether a tenant that `may_start` selects has a ready key.
     pub(super) fn has_key(&self, may_start: impl Fn(Option<TenantId>) -> bool) -> bool {
-        !self.is_empty() && self.rotation.keys(Turn::Fair).any(may_start)
+        !self.is_empty() && self.rotation.keys(QueueOrder::Fair).any(may_start)
     }
 
     /// Returns the key whose turn it is within a tenant.
     pub(super) fn next_key_of(&self, id: Option<TenantId>) -> Option<K> {
         let tenant = self.tenants.get(&id)?;
         let lane = tenant.next_lane()?;
-        tenant.ready[lane].keys(tenant.turn_in(lane)).next()
+        tenant.ready[lane].keys(tenant.order_in(lane)).next()
     }
 
     /// Notes that this many `messages` of the [next key](Self::next_key) were handed out.
     pub(super) fn start(&mut self, key: K, messages: usize, expected_time: Duration) {
         let Some(place) = self.ready.remove(&key) else { return };
         self.running.insert(key, RunningKey { place, unsettled: messages, expected_time });
-        self.rotation.start(place.tenant, Turn::Fair);
+        self.rotation.start(place.tenant, QueueOrder::Fair);
         self.update(place.tenant, |tenant| {
-            let turn = tenant.turn_in(place.lane);
-            tenant.ready[place.lane].start(key, turn);
+            let order = tenant.order_in(place.lane);
+            tenant.ready[place.lane].start(key, order);
             if place.lane == Lane::Backlog {
-                tenant.backlog_turn = turn.other();
+                tenant.backlog_order = order.other();
             }
             tenant.debts.start_call(place.lane, expected_time);
             tenant.running += 1;

@@ -16,7 +16,7 @@ use super::evidence::Evidence;
 use crate::interface::action::Action;
 use crate::model::ids::{CallId, ConsumerId, SessionId};
 use crate::model::settings::Order;
-use crate::schedule::{OverdueKeys, Turns};
+use crate::schedule::{OverdueKeys, WaitingLine};
 
 /// A call of one of the process's consumers.
 pub(crate) type ProcessCall = (ConsumerId, CallId);
@@ -39,9 +39,9 @@ pub struct Process {
     added: u64,
     consumers: Vec<ConsumerId>,
     /// The calls of suspects that start one at a time, directly after a crash.
-    suspects: Turns<ProcessCall>,
+    suspects: WaitingLine<ProcessCall>,
     /// The sessions that have a prime suspect to run.
-    pub(crate) prime_suspects: Turns<(ConsumerId, SessionId)>,
+    pub(crate) prime_suspects: WaitingLine<(ConsumerId, SessionId)>,
     pub(crate) evidence: Evidence,
     overdue: BTreeMap<ProcessCall, Vec<OverdueMessage>>,
     /// Rises with every change of `overdue`.

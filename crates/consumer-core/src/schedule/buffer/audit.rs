@@ -7,7 +7,7 @@ use rsc_protocol::monitoring::EntryId;
 
 use super::{Arrival, Buffer, QueueId};
 use crate::model::watermarks::Admission;
-use crate::schedule::fair_queue::Turn;
+use crate::schedule::fair_queue::QueueOrder;
 use crate::schedule::key_queue::{Demand, KeyQueue};
 use crate::schedule::key_state::{KeyState, Wait};
 use crate::schedule::lane::Lane;
@@ -27,7 +27,7 @@ pub(in crate::schedule) fn check(buffer: &Buffer, waiting_in: impl Fn(Lane) -> V
             Arrival::Parked(message) => parked.push(message),
         }
     }
-    for pool in [Pool::ReadAhead, Pool::Window, Pool::Retry, Pool::Tenant] {
+    for pool in [Pool::ReadAhead, Pool::Backlog, Pool::Retry, Pool::Tenant] {
         let usage = buffer.ledger.pools[pool];
         let windows = buffer.queues.values().filter(|queue| queue.needs_window() && queue.pool() == pool);
         assert_eq!(usage.windows, windows.count(), "counter: windows of {pool:?}");
@@ -78,8 +78,8 @@ fn check_lists(buffer: &Buffer, waiting_in: impl Fn(Lane) -> Vec<QueueId>) {
     check_list("suspects", suspects, &|queue| queue.state().wait() == Some(Wait::SuspectTurn));
     check_list("in_call", buffer.in_call.iter().copied().collect(), &|queue| queue.is_handed_out(0));
     for pool in Pool::FETCHED {
-        for turn in [Turn::Fair, Turn::LeastWork] {
-            let listed = buffer.to_fetch.queues[pool].keys(turn).collect();
+        for order in [QueueOrder::Fair, QueueOrder::LeastWork] {
+            let listed = buffer.to_fetch.queues[pool].keys(order).collect();
             check_list("to_fetch", listed, &|queue| queue.listed_in == Some(pool));
         }
     }
@@ -104,7 +104,7 @@ fn check_tenants(buffer: &Buffer) {
         let deferred: usize =
             tenant.deferred_keys.iter().map(|(_, queue_id)| tenants.deferred[queue_id].len()).sum();
         assert_eq!(tenant.deferred_messages, deferred, "counter: deferred_messages");
-        assert!(tenant.backlog() > 0 && (deferred == 0 || demand.window_keys > 0), "state: {tenant:?}");
+        assert!(tenant.backlog() > 0 && (deferred == 0 || demand.shortlist_keys > 0), "state: {tenant:?}");
     }
     assert_eq!(tenants.deferred_messages(), tenants.deferred_ids().count(), "list: deferred");
 }

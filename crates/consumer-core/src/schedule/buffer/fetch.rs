@@ -10,7 +10,7 @@ use rsc_protocol::monitoring::EntryId;
 
 use super::{Buffer, QueueId};
 use crate::model::retry::Attempts;
-use crate::schedule::fair_queue::{FairQueue, Start, Turn};
+use crate::schedule::fair_queue::{FairQueue, QueueOrder, Start};
 use crate::schedule::key_queue::KeyQueue;
 use crate::schedule::slot::{Parked, PerPool, Pool, Slot};
 
@@ -19,7 +19,7 @@ use crate::schedule::slot::{Parked, PerPool, Pool, Slot};
 pub(super) struct FetchLists {
     pub(super) queues: PerPool<FairQueue<QueueId>>,
     /// The order of each pool's next fetch.
-    turns: PerPool<Turn>,
+    orders: PerPool<QueueOrder>,
     /// The pool of the last fetch.
     last_pool: Pool,
 }
@@ -114,7 +114,7 @@ impl Buffer {
 
     fn plan_fetch_into(&self, pool: Pool, max: usize, may_exceed: bool) -> FetchPlan {
         let mut plan = FetchPlan { pool, ..FetchPlan::default() };
-        for queue_id in self.to_fetch.queues[pool].keys(self.to_fetch.turns[pool]) {
+        for queue_id in self.to_fetch.queues[pool].keys(self.to_fetch.orders[pool]) {
             if plan.messages.len() >= max {
                 break;
             }
@@ -163,7 +163,7 @@ impl Buffer {
     fn fits_fetched(&self, queue: &KeyQueue, pool: Pool, bytes: usize) -> bool {
         let ledger = &self.ledger;
         let fits_pool = ledger.pools[pool].bytes + bytes <= ledger.share_of(pool);
-        let may_use_read_ahead = queue.is_fresh && pool == Pool::Window;
+        let may_use_read_ahead = queue.is_fresh && pool == Pool::Backlog;
         ledger.charged_bytes() + bytes <= ledger.share && (fits_pool || may_use_read_ahead)
     }
 
@@ -189,7 +189,7 @@ impl Buffer {
         self.unlist(plan);
         self.to_fetch.last_pool = plan.pool;
         if !mutant!(FetchInOrderOfAsking) {
-            self.to_fetch.turns[plan.pool] = self.to_fetch.turns[plan.pool].other();
+            self.to_fetch.orders[plan.pool] = self.to_fetch.orders[plan.pool].other();
         }
         self.admit();
         removed

@@ -7,7 +7,7 @@
 //! its ID until it is [fetched](fetch) again. That happens if
 //!
 //! - its key is not fresh, and it is beyond the key's window. The reader then goes on, to find other keys.
-//! - its key is beyond its [tenant's](tenants) window. The reader goes on as well.
+//! - its key is beyond its [tenant's](tenants) shortlist. The reader goes on as well.
 //! - its whole shard waits, or it does not fit into the shard's share of the budget. The reader then
 //!   stops, because it could only park more.
 
@@ -311,7 +311,7 @@ impl Buffer {
         }
     }
 
-    /// Like [`Self::change_queue`], and then fills any room that the change has made in the tenant's window.
+    /// Like [`Self::change_queue`], and then fills any room that the change has made in the tenant's shortlist.
     fn update_queue<T>(
         &mut self,
         queue_id: QueueId,
@@ -320,7 +320,7 @@ impl Buffer {
         let (result, tenant) =
             self.change_queue(queue_id, |queue, gate, ledger| (change(queue, gate, ledger), queue.tenant));
         if let Some(tenant) = tenant {
-            self.fill_window(tenant);
+            self.fill_shortlist(tenant);
         }
         result
     }

@@ -1,12 +1,12 @@
 //! Keeps one tenant's keys from filling a buffer, so that the reader can go on to those of other tenants.
 //!
-//! A tenant's *window* has its healthy keys that wait for a handler. Its further keys are *deferred*: their
-//! messages are parked, and they get their queues in order of arrival as the window frees.
+//! A tenant's *shortlist* has its healthy keys that wait for a handler. Its further keys are *deferred*: their
+//! messages are parked, and they get their queues in order of arrival as the shortlist frees.
 //!
 //! Two invariants keep the messages in order:
 //!
 //! - A key is either deferred or has a queue, and it moves there with all of its messages.
-//! - A tenant with deferred keys has a key in its window. A message without a key, which waits for all queues,
+//! - A tenant with deferred keys has a key in its shortlist. A message without a key, which waits for all queues,
 //!   therefore waits for the deferred keys too.
 
 use std::cmp::Reverse;
@@ -47,8 +47,8 @@ pub(super) struct Tenants {
     pub(super) by_id: HashMap<TenantId, Tenant>,
     /// The messages of each deferred key, in ID order.
     pub(super) deferred: HashMap<QueueId, Vec<Parked>>,
-    /// The sum of the tenants' [`Demand::window_bytes`].
-    window_bytes: usize,
+    /// The sum of the tenants' [`Demand::shortlist_bytes`].
+    shortlist_bytes: usize,
 }
 
 impl Tenant {
@@ -124,7 +124,7 @@ impl Tenants {
         let former = std::mem::replace(&mut queue.counted_demand, new);
         let tenant = self.by_id.entry(id).or_default();
         tenant.demand.replace_part(former, new);
-        self.window_bytes = self.window_bytes - former.window_bytes + new.window_bytes;
+        self.shortlist_bytes = self.shortlist_bytes - former.shortlist_bytes + new.shortlist_bytes;
         if tenant.backlog() == 0 {
             self.by_id.remove(&id);
         } else if tenant.name.is_none()
@@ -136,15 +136,15 @@ impl Tenants {
         }
     }
 
-    /// Returns whether a tenant's window has room for another key.
+    /// Returns whether a tenant's shortlist has room for another key.
     ///
-    /// A window takes no more memory than it leaves free, so there is some for the next tenant, however many
+    /// A shortlist takes no more memory than it leaves free, so there is some for the next tenant, however many
     /// came before it.
     fn has_room(&self, tenant: &Tenant, ledger: &Ledger) -> bool {
-        let Demand { window_keys, window_bytes, .. } = tenant.demand;
-        let used_bytes = self.window_bytes.max(ledger.pools[Pool::Tenant].bytes);
+        let Demand { shortlist_keys, shortlist_bytes, .. } = tenant.demand;
+        let used_bytes = self.shortlist_bytes.max(ledger.pools[Pool::Tenant].bytes);
         let free_bytes = ledger.share_of(Pool::Tenant).saturating_sub(used_bytes);
-        window_keys == 0 || (window_keys < 2 * ledger.max_window && window_bytes < free_bytes)
+        shortlist_keys == 0 || (shortlist_keys < 2 * ledger.max_window && shortlist_bytes < free_bytes)
     }
 }
 
@@ -195,13 +195,13 @@ impl Buffer {
         if self.tenants.deferred.contains_key(&queue_id) {
             return !mutant!(PassDeferred);
         }
-        let is_window_full = self.tenants.by_id.get(&id).is_some_and(|tenant| {
+        let is_shortlist_full = self.tenants.by_id.get(&id).is_some_and(|tenant| {
             !tenant.deferred_keys.is_empty() || !self.tenants.has_room(tenant, &self.ledger)
         });
         // A key that has had an attempt or is held needs its queue, so that it is retried and reported.
         let is_healthy =
             || arrival.attempts().count == 0 && arrival.admission(&self.gate) == Admission::Start;
-        is_window_full && !self.queues.contains_key(&queue_id) && is_healthy()
+        is_shortlist_full && !self.queues.contains_key(&queue_id) && is_healthy()
     }
 
     pub(super) fn defer(&mut self, id: TenantId, queue_id: QueueId, arrival: Arrival) {
@@ -222,11 +222,11 @@ impl Buffer {
         messages.insert(index, parked);
     }
 
-    /// Gives a tenant's next deferred keys their queues, as far as its window has room.
-    pub(super) fn fill_window(&mut self, id: TenantId) {
-        // Wait until half of the window is free, to keep fetches large. The other half has as many messages
+    /// Gives a tenant's next deferred keys their queues, as far as its shortlist has room.
+    pub(super) fn fill_shortlist(&mut self, id: TenantId) {
+        // Wait until half of the shortlist is free, to keep fetches large. The other half has as many messages
         // as a read brings, so batches are no shorter than without tenants.
-        let is_half_free = |tenant: &Tenant| tenant.demand.window_keys <= self.ledger.max_window;
+        let is_half_free = |tenant: &Tenant| tenant.demand.shortlist_keys <= self.ledger.max_window;
         if !self.tenants.by_id.get(&id).is_some_and(is_half_free) {
             return;
         }

@@ -250,7 +250,7 @@ fn failing_flood_stays_out_of_the_batches_of_other_tenants() {
 }
 
 #[test]
-fn busy_keys_with_large_messages_leave_other_tenants_their_windows() {
+fn busy_keys_with_large_messages_leave_other_tenants_their_memory() {
     let large = flood(0, 60).map(|message| Message { size: 100_000, handling_time: millis(250), ..message });
     let quick = flood(QUIET, 6_000).map(|message| Message {
         published_at: seconds(5),

@@ -13,9 +13,9 @@ use super::workload::{EpochLimits, Message, Number, Setup, millis, pick, seconds
 use crate::model::retry::Attempts;
 use crate::model::watermarks::Watermarks;
 use crate::schedule::buffer::audit;
-use crate::schedule::fair_queue::Turn;
+use crate::schedule::fair_queue::QueueOrder;
 use crate::schedule::lane::Lane;
-use crate::schedule::{FetchPlan, Scheduler, Turns};
+use crate::schedule::{FetchPlan, Scheduler, WaitingLine};
 use crate::shared::attempt::Attempt;
 
 /// The interval at which receivers and readers ask again without having been woken.
@@ -53,7 +53,7 @@ pub(super) struct World {
     pub(super) scheduler: Scheduler,
     pub(super) shards: Vec<Tasks>,
     /// The positions of the shards that have a prime suspect to run.
-    pub(super) prime_suspects: Turns<usize>,
+    pub(super) prime_suspects: WaitingLine<usize>,
     pub(super) idle_receivers: usize,
     pub(super) is_receiver_woken: bool,
 
@@ -86,7 +86,7 @@ impl World {
             skipped: BTreeSet::new(),
             scheduler,
             shards,
-            prime_suspects: Turns::default(),
+            prime_suspects: WaitingLine::default(),
             idle_receivers: setup.concurrency,
             is_receiver_woken: false,
             oracle: Oracle::new(setup, &messages),
@@ -149,7 +149,7 @@ impl World {
                 let keys: Vec<_> = match lane {
                     Lane::Tenant => self.scheduler.tenant_lane.keys().collect(),
                     Lane::Retry => self.scheduler.retry_lane.keys().collect(),
-                    _ => self.scheduler.backlog_lane.keys(Turn::Fair).collect(),
+                    _ => self.scheduler.backlog_lane.keys(QueueOrder::Fair).collect(),
                 };
                 keys.into_iter().filter(|key| key.shard == tasks.id).map(|key| key.queue).collect()
             };

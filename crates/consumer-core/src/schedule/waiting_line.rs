@@ -3,18 +3,18 @@
 use std::collections::VecDeque;
 
 #[derive(Debug)]
-pub(crate) struct Turns<T> {
+pub(crate) struct WaitingLine<T> {
     /// In order of arrival. The first one has the turn.
     line: VecDeque<T>,
 }
 
-impl<T> Default for Turns<T> {
+impl<T> Default for WaitingLine<T> {
     fn default() -> Self {
-        Turns { line: VecDeque::new() }
+        WaitingLine { line: VecDeque::new() }
     }
 }
 
-impl<T: Copy + Eq> Turns<T> {
+impl<T: Copy + Eq> WaitingLine<T> {
     /// Returns the member that has the turn.
     pub(crate) fn current(&self) -> Option<T> {
         self.line.front().copied()
