@@ -15,7 +15,7 @@ use super::gate::Gate;
 use super::history::{HARMED_AFTER, Harm, KeyHistory, Verdict};
 use super::key_state::{HeldBy, KeyState, LastAttempt, Wait};
 use super::lane::Lane;
-use super::ledger::{Ledger, Room};
+use super::ledger::{Ledger, QueueCounts, Room};
 use super::retained_call::RetainedCall;
 use super::slot::{Disposition, FailedMessage, Failure, Parked, Pool, Slot, StoredCount};
 use super::tenant_queue::Place;
@@ -67,37 +67,53 @@ impl Demand {
     }
 }
 
+/// How a key competes for handlers and memory. It only moves down this list, until its queue is empty.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Standing {
+    /// The reader waits for its messages.
+    Fresh,
+    /// It has been blocked, held, busy or retried, so it keeps only a window in memory.
+    HasWaited,
+    /// It also waits in [`Lane::Tenant`], except for its retries.
+    SharesTenantTurns,
+}
+
+/// What the buffer has recorded about a queue, so that it can undo that when the queue changes.
+///
+/// The queue itself never uses it.
+#[derive(Debug, Default)]
+pub(super) struct Records {
+    /// What the ledger's counts include for this queue.
+    pub(super) counts: QueueCounts,
+    /// What its tenant's demand includes for this queue.
+    pub(super) demand: Demand,
+    /// The pool whose fetch list contains this queue.
+    pub(super) fetch_list: Option<Pool>,
+    /// Whether it is on the list of the queues that have changed since the last report.
+    pub(super) is_changed: bool,
+}
+
 #[derive(Debug)]
 pub(super) struct KeyQueue {
+    pub(super) records: Records,
     state: KeyState,
-    pub(super) tenant: Option<TenantId>,
-    /// The demand that the buffer has counted for this queue in that of its tenant.
-    pub(super) counted_demand: Demand,
-    /// Whether the key waits in [`Lane::Tenant`], except for retries. It lasts until the queue is empty.
-    is_in_tenant_lane: bool,
-    /// The pool in whose list of queues to fetch for the buffer has put this one.
-    pub(super) listed_in: Option<Pool>,
-    /// The pool among whose [windows](super::ledger::Usage::windows) the buffer has counted this one's.
-    pub(super) counted_in: Option<Pool>,
-    /// Whether the buffer has put this queue on its list of those that have changed since the last report.
-    pub(super) is_changed: bool,
-    /// False once the key has been blocked, held or in another lane. It lasts until the queue is empty.
-    pub(super) is_fresh: bool,
+    standing: Standing,
+    tenant: Option<TenantId>,
     /// Whether no message has finished since the key was last blocked or held.
-    pub(super) has_just_waited: bool,
+    has_just_waited: bool,
     /// The handler time of the key's unbroken backlog.
-    pub(super) backlog_time: Duration,
+    backlog_time: Duration,
     /// The key's part of its last call, or of the running one as far as that has been settled.
-    pub(super) last_call: Duration,
+    last_call: Duration,
     /// The last message's part of its call.
     last_message_time: Duration,
     /// `None` for most keys, which neither fail nor have a backlog.
     history: Option<Box<KeyHistory>>,
-    pub(super) slots: VecDeque<Slot>,
+    slots: VecDeque<Slot>,
     /// The size of the `slots` that are not handed out.
-    pub(super) waiting_bytes: usize,
+    waiting_bytes: usize,
     /// The later messages, in ID order.
-    pub(super) parked: VecDeque<Parked>,
+    parked: VecDeque<Parked>,
     /// One element for each message handed out from the front of `slots`; `None` until settled.
     taken: VecDeque<Option<Disposition>>,
     /// The key's own limit on its window. It falls to 1 when the key has to wait, and grows with each finished
@@ -107,20 +123,16 @@ pub(super) struct KeyQueue {
     /// False for the messages that run in shard order. Parking those would let the reader find no others.
     has_key: bool,
     /// Whether the messages that are handed out leave the queue whatever their results are.
-    pub(super) discards_results: bool,
+    discards_results: bool,
 }
 
 impl KeyQueue {
     pub(super) fn new(has_key: bool, backlog_time: Duration) -> Self {
         KeyQueue {
+            records: Records::default(),
             state: KeyState::Queued(Wait::Payload),
+            standing: Standing::Fresh,
             tenant: None,
-            counted_demand: Demand::default(),
-            is_in_tenant_lane: false,
-            listed_in: None,
-            counted_in: None,
-            is_changed: false,
-            is_fresh: true,
             has_just_waited: false,
             backlog_time,
             last_call: Duration::ZERO,
@@ -138,6 +150,45 @@ impl KeyQueue {
 
     pub(super) fn state(&self) -> KeyState {
         self.state
+    }
+
+    pub(super) fn tenant(&self) -> Option<TenantId> {
+        self.tenant
+    }
+
+    /// Returns the messages in memory. The first ones may be [handed out](Self::is_handed_out).
+    pub(super) fn slots(&self) -> &VecDeque<Slot> {
+        &self.slots
+    }
+
+    /// Returns the messages after those in memory.
+    pub(super) fn parked(&self) -> &VecDeque<Parked> {
+        &self.parked
+    }
+
+    pub(super) fn backlog_time(&self) -> Duration {
+        self.backlog_time
+    }
+
+    pub(super) fn has_just_waited(&self) -> bool {
+        self.has_just_waited
+    }
+
+    pub(super) fn discards_results(&self) -> bool {
+        self.discards_results
+    }
+
+    #[cfg(test)]
+    pub(super) fn waiting_bytes(&self) -> usize {
+        self.waiting_bytes
+    }
+
+    pub(super) fn is_fresh(&self) -> bool {
+        self.standing == Standing::Fresh
+    }
+
+    fn end_freshness(&mut self) {
+        self.standing = self.standing.max(Standing::HasWaited);
     }
 
     fn wait_for(&mut self, wait: Wait) {
@@ -196,12 +247,15 @@ impl KeyQueue {
 
     /// Appends a message, and parks it unless its turn can come soon.
     pub(super) fn push(&mut self, mut slot: Slot, gate: &Gate, ledger: &mut Ledger) {
+        self.tenant = self.tenant.or(slot.tenant);
         let is_held = slot.admission(gate) != Admission::Start;
-        self.is_fresh &= !is_held;
+        if is_held {
+            self.end_freshness();
+        }
         let follows_parked = !self.parked.is_empty() && !mutant!(PassParked);
         let stays_in_memory = if is_held || follows_parked {
             false
-        } else if self.is_fresh || !self.has_key {
+        } else if self.is_fresh() || !self.has_key {
             true
         } else {
             self.has_room_for(slot.entry.size, ledger) && ledger.try_move_to(self.pool(), &mut slot)
@@ -216,13 +270,17 @@ impl KeyQueue {
 
     /// Appends a message that is already parked.
     pub(super) fn push_parked(&mut self, parked: Parked, gate: &Gate) {
+        self.tenant = self.tenant.or(parked.tenant);
         // The reader stops for a fresh key's parked messages, and a retry can wait long for memory.
-        self.is_fresh &= parked.admission(gate) == Admission::Start && !parked.is_repeated();
+        if parked.admission(gate) != Admission::Start || parked.is_repeated() {
+            self.end_freshness();
+        }
         self.insert_parked(parked);
     }
 
     /// Takes in the messages of a key that was deferred.
     pub(super) fn push_deferred(&mut self, messages: Vec<Parked>) {
+        self.tenant = messages.first().and_then(|parked| parked.tenant);
         self.parked.extend(messages);
         self.max_loaded = 1;
         self.move_to_tenant_lane();
@@ -231,8 +289,7 @@ impl KeyQueue {
     /// Has the key share its tenant's turns from now on, if it is about to choose its lane.
     pub(super) fn move_to_tenant_lane(&mut self) {
         if self.state.awaits_fetch() || self.state.is_held() {
-            self.is_in_tenant_lane = true;
-            self.is_fresh = false;
+            self.standing = Standing::SharesTenantTurns;
         }
     }
 
@@ -334,17 +391,21 @@ impl KeyQueue {
         };
         if is_repeated && !mutant!(RetriesShareWindows) {
             Pool::Retry
-        } else if self.is_in_tenant_lane && !self.is_busy() {
+        } else if self.standing == Standing::SharesTenantTurns && !self.is_busy() {
             Pool::Tenant
         } else {
             Pool::Backlog
         }
     }
 
-    /// Returns whether the key has parked messages, and is neither blocked nor held.
-    pub(super) fn needs_window(&self) -> bool {
-        let is_waiting = self.state.is_blocked() || self.state.is_held();
-        !self.parked.is_empty() && !is_waiting
+    pub(super) fn counts(&self) -> QueueCounts {
+        let has_parked = !self.parked.is_empty();
+        let needs_window = has_parked && !self.state.is_blocked() && !self.state.is_held();
+        QueueCounts {
+            has_parked,
+            lacks_memory: has_parked && self.is_fresh(),
+            window_pool: needs_window.then(|| self.pool()),
+        }
     }
 
     /// Chooses the key's state after a change, unless it waits for its time, a handler or its call.
@@ -432,9 +493,9 @@ impl KeyQueue {
     fn lane(&self) -> Lane {
         if self.slots.front().is_some_and(Slot::is_retry) {
             Lane::Retry
-        } else if self.is_in_tenant_lane {
+        } else if self.standing == Standing::SharesTenantTurns {
             Lane::Tenant
-        } else if self.is_busy() || !self.is_fresh {
+        } else if self.is_busy() || !self.is_fresh() {
             Lane::Backlog
         } else {
             Lane::Fresh
@@ -444,7 +505,7 @@ impl KeyQueue {
     /// Moves the key's messages to the pool of its window, so that the reader goes on to other keys. Those
     /// beyond the window are parked. None of them may be handed out.
     fn leave_fresh_lane(&mut self, ledger: &mut Ledger) {
-        self.is_fresh = false;
+        self.end_freshness();
         let Some(first) = self.slots.front() else { return };
         let pool = self.pool();
         if first.pool == pool || !self.has_key {
@@ -485,7 +546,7 @@ impl KeyQueue {
 
     /// Parks all messages of a key that has to wait for its time or at the gate.
     fn park_all(&mut self, ledger: &mut Ledger) {
-        self.is_fresh = false;
+        self.end_freshness();
         self.has_just_waited = true;
         self.max_loaded = 1;
         self.park_after(0, ledger);
@@ -503,7 +564,7 @@ impl KeyQueue {
 
     /// Parks the messages behind a long call. It may never return, so they must not keep their memory.
     pub(super) fn park_behind_call(&mut self, ledger: &mut Ledger) {
-        self.is_fresh = false;
+        self.end_freshness();
         self.max_loaded = self.taken.len();
         self.park_after(self.taken.len(), ledger);
         for slot in &mut self.slots {
@@ -576,7 +637,7 @@ impl KeyQueue {
             ledger.remove(&slot);
             finished.push(slot.entry.position);
             self.note_progress();
-            if !self.is_fresh && self.len() > 0 {
+            if !self.is_fresh() && self.len() > 0 {
                 self.history.get_or_insert_default().add_finished(now);
             }
         }
@@ -829,11 +890,6 @@ impl KeyQueue {
             }
             None => self.parked.front().map_or(0, |parked| parked.attempts().count),
         }
-    }
-
-    /// Returns whether messages are parked only because they did not fit into the shard's share.
-    pub(super) fn lacks_memory(&self) -> bool {
-        self.is_fresh && !self.parked.is_empty()
     }
 
     /// Returns whether the gate lets the first message start, or `None` if the queue is empty.

@@ -21,6 +21,16 @@ pub(super) struct Usage {
     pub(super) is_fetch_waiting: bool,
 }
 
+/// What one queue adds to the ledger's counts of queues.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct QueueCounts {
+    pub(super) has_parked: bool,
+    /// Whether it has parked messages only because they did not fit into the shard's share.
+    pub(super) lacks_memory: bool,
+    /// The pool of its window, if it has parked messages and is neither blocked nor held.
+    pub(super) window_pool: Option<Pool>,
+}
+
 /// The further messages that a key's window may take.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Room {
@@ -71,6 +81,8 @@ pub(super) struct Ledger {
     pub(super) parked: usize,
     /// The number of queues that have parked messages.
     pub(super) parked_queues: usize,
+    /// The number of queues that [lack memory](QueueCounts::lacks_memory).
+    pub(super) queues_lacking_memory: usize,
     /// The attempts of parked messages for which Redis is still out of date.
     pub(super) miscounted: Vec<(EntryId, Attempts)>,
 }
@@ -129,6 +141,22 @@ impl Ledger {
     /// Returns the number of messages in all windows.
     pub(super) fn window_messages(&self) -> usize {
         Pool::FETCHED.into_iter().map(|pool| self.pools[pool].messages).sum()
+    }
+
+    pub(super) fn add_queue(&mut self, counts: QueueCounts) {
+        self.parked_queues += usize::from(counts.has_parked);
+        self.queues_lacking_memory += usize::from(counts.lacks_memory);
+        if let Some(pool) = counts.window_pool {
+            self.pools[pool].windows += 1;
+        }
+    }
+
+    pub(super) fn remove_queue(&mut self, counts: QueueCounts) {
+        self.parked_queues -= usize::from(counts.has_parked);
+        self.queues_lacking_memory -= usize::from(counts.lacks_memory);
+        if let Some(pool) = counts.window_pool {
+            self.pools[pool].windows -= 1;
+        }
     }
 
     pub(super) fn add(&mut self, slot: &Slot) {

@@ -18,8 +18,8 @@ pub(in crate::schedule) fn check(buffer: &Buffer, waiting_in: impl Fn(Lane) -> V
     check_lists(buffer, waiting_in);
     check_tenants(buffer);
     buffer.queues.values().for_each(|queue| check_queue(buffer, queue));
-    let mut loaded: Vec<&Slot> = buffer.queues.values().flat_map(|queue| &queue.slots).collect();
-    let mut parked: Vec<_> = buffer.queues.values().flat_map(|queue| &queue.parked).collect();
+    let mut loaded: Vec<&Slot> = buffer.queues.values().flat_map(|queue| queue.slots()).collect();
+    let mut parked: Vec<_> = buffer.queues.values().flat_map(|queue| queue.parked()).collect();
     parked.extend(buffer.tenants.deferred.values().flatten());
     for (_, arrival) in &buffer.arrivals {
         match arrival {
@@ -29,7 +29,7 @@ pub(in crate::schedule) fn check(buffer: &Buffer, waiting_in: impl Fn(Lane) -> V
     }
     for pool in [Pool::ReadAhead, Pool::Backlog, Pool::Retry, Pool::Tenant] {
         let usage = buffer.ledger.pools[pool];
-        let windows = buffer.queues.values().filter(|queue| queue.needs_window() && queue.pool() == pool);
+        let windows = buffer.queues.values().filter(|queue| queue.counts().window_pool == Some(pool));
         assert_eq!(usage.windows, windows.count(), "counter: windows of {pool:?}");
         let sizes = loaded.iter().filter(|slot| slot.pool == pool).map(|slot| slot.entry.size);
         let recount = (sizes.clone().count(), sizes.sum());
@@ -41,10 +41,10 @@ pub(in crate::schedule) fn check(buffer: &Buffer, waiting_in: impl Fn(Lane) -> V
     }
     assert_eq!(buffer.bytes(), loaded.iter().map(|slot| slot.entry.size).sum::<usize>(), "counter: bytes");
     assert_eq!(buffer.parked(), parked.len(), "counter: parked");
-    let with_parked = buffer.queues.values().filter(|queue| !queue.parked.is_empty());
+    let with_parked = buffer.queues.values().filter(|queue| !queue.parked().is_empty());
     assert_eq!(buffer.ledger.parked_queues, with_parked.clone().count(), "counter: parked_queues");
-    let lacking_memory = with_parked.filter(|queue| queue.is_fresh).count();
-    assert_eq!(buffer.queues_lacking_memory, lacking_memory, "counter: queues_lacking_memory");
+    let lacking_memory = with_parked.filter(|queue| queue.is_fresh()).count();
+    assert_eq!(buffer.ledger.queues_lacking_memory, lacking_memory, "counter: queues_lacking_memory");
 
     loaded.iter().map(|slot| slot.entry.position).chain(parked.iter().map(|message| message.id)).collect()
 }
@@ -80,13 +80,13 @@ fn check_lists(buffer: &Buffer, waiting_in: impl Fn(Lane) -> Vec<QueueId>) {
     for pool in Pool::FETCHED {
         for order in [QueueOrder::Fair, QueueOrder::LeastWork] {
             let listed = buffer.to_fetch.queues[pool].keys(order).collect();
-            check_list("to_fetch", listed, &|queue| queue.listed_in == Some(pool));
+            check_list("to_fetch", listed, &|queue| queue.records.fetch_list == Some(pool));
         }
     }
     let skipping = buffer.skipping.iter().map(|(_, queue_id)| *queue_id).collect();
     check_list("skipping", skipping, &|queue| queue.state() == KeyState::Skipping);
     for (id, queue_id) in &buffer.fresh {
-        let first = &buffer.queues[queue_id].slots[0];
+        let first = &buffer.queues[queue_id].slots()[0];
         assert!(first.entry.position == *id && !first.is_retry(), "list: {id} is not fresh");
     }
     assert!(buffer.arrivals.iter().map(|(_, arrival)| arrival.id()).is_sorted(), "list: arrivals");
@@ -97,7 +97,7 @@ fn check_tenants(buffer: &Buffer) {
     let tenants = &buffer.tenants;
     for (id, tenant) in &tenants.by_id {
         let mut demand = Demand::default();
-        for queue in buffer.queues.values().filter(|queue| queue.tenant == Some(*id)) {
+        for queue in buffer.queues.values().filter(|queue| queue.tenant() == Some(*id)) {
             demand.replace_part(Demand::default(), queue.demand());
         }
         assert_eq!(tenant.demand, demand, "counter: demand");
@@ -112,23 +112,25 @@ fn check_tenants(buffer: &Buffer) {
 /// Checks that something will move the queue on.
 fn check_queue(buffer: &Buffer, queue: &KeyQueue) {
     let may_start = queue.admission(&buffer.gate) == Some(Admission::Start);
-    let is_parked = queue.slots.is_empty() && !queue.parked.is_empty();
+    let is_parked = queue.slots().is_empty() && !queue.parked().is_empty();
     let is_consistent = match queue.state().wait() {
         Some(Wait::Time(_) | Wait::SuspectTurn) => is_parked,
-        Some(Wait::Payload) => may_start && is_parked && queue.listed_in == Some(queue.pool()),
+        Some(Wait::Payload) => may_start && is_parked && queue.records.fetch_list == Some(queue.pool()),
         Some(Wait::Batch(len)) => {
-            may_start && (1..len).contains(&queue.slots.len()) && queue.listed_in == Some(queue.pool())
+            may_start
+                && (1..len).contains(&queue.slots().len())
+                && queue.records.fetch_list == Some(queue.pool())
         }
-        Some(Wait::Handler(_)) => may_start && !queue.slots.is_empty(),
+        Some(Wait::Handler(_)) => may_start && !queue.slots().is_empty(),
         None if queue.state().is_held() => !may_start && is_parked,
-        None if queue.state() == KeyState::Skipping => may_start && !queue.slots.is_empty(),
+        None if queue.state() == KeyState::Skipping => may_start && !queue.slots().is_empty(),
         None => queue.is_handed_out(0),
     };
     assert!(is_consistent, "state: {queue:?}");
-    let waiting = queue.slots.iter().enumerate().filter(|(position, _)| !queue.is_handed_out(*position));
+    let waiting = queue.slots().iter().enumerate().filter(|(position, _)| !queue.is_handed_out(*position));
     let waiting_bytes: usize = waiting.map(|(_, slot)| slot.entry.size).sum();
-    assert_eq!(queue.waiting_bytes, waiting_bytes, "counter: waiting_bytes");
-    assert!(queue.parked.iter().map(|parked| parked.id).is_sorted(), "list: parked");
+    assert_eq!(queue.waiting_bytes(), waiting_bytes, "counter: waiting_bytes");
+    assert!(queue.parked().iter().map(|parked| parked.id).is_sorted(), "list: parked");
 }
 
 /// Checks that refreshing the changed keys gives the same reports as an index of all keys that is built from nothing.

@@ -138,7 +138,7 @@ impl Buffer {
     fn is_running(&self, key: &[u8]) -> bool {
         let Some(queue) = self.queues.get(&self.queue_for(Some(key))) else { return false };
         let mut handed_out =
-            queue.slots.iter().enumerate().take_while(|(position, _)| queue.is_handed_out(*position));
+            queue.slots().iter().enumerate().take_while(|(position, _)| queue.is_handed_out(*position));
         handed_out.any(|(_, slot)| slot.entry.key() == Some(key))
     }
 
@@ -149,7 +149,7 @@ impl Buffer {
         let queue = self.queues.get(&queue_id);
         let deferred = self.tenants.deferred_of(queue_id).iter().filter(move |parked| parked.id >= start);
 
-        let slots = queue.into_iter().flat_map(|queue| &queue.slots);
+        let slots = queue.into_iter().flat_map(|queue| queue.slots());
         let slots = slots.filter(move |slot| slot.entry.position >= start);
         let mut loaded: Vec<Candidate> = slots.map(|slot| Candidate::loaded(slot, key)).collect();
         loaded.sort_unstable_by_key(|candidate| candidate.id);
@@ -157,7 +157,7 @@ impl Buffer {
         let parked = queue
             .into_iter()
             .flat_map(move |queue| {
-                queue.parked.range(queue.parked.partition_point(|parked| parked.id < start)..)
+                queue.parked().range(queue.parked().partition_point(|parked| parked.id < start)..)
             })
             .chain(deferred)
             .map(move |parked| Candidate::parked(parked, hash));

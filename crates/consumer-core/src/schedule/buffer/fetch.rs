@@ -26,7 +26,7 @@ pub(super) struct FetchLists {
 
 impl FetchLists {
     pub(super) fn push(&mut self, queue_id: QueueId, queue: &mut KeyQueue, pool: Pool, work: Duration) {
-        queue.listed_in = Some(pool);
+        queue.records.fetch_list = Some(pool);
         let start = if queue.state().awaits_rest_of_batch() {
             // The others may be waiting for the memory that the first part of its batch uses.
             Start::First
@@ -38,7 +38,7 @@ impl FetchLists {
     }
 
     pub(super) fn remove(&mut self, queue_id: QueueId, queue: &mut KeyQueue) {
-        if let Some(pool) = queue.listed_in.take() {
+        if let Some(pool) = queue.records.fetch_list.take() {
             self.queues[pool].remove(queue_id);
         }
     }
@@ -120,7 +120,7 @@ impl Buffer {
             }
             if let Some(queue) = self.queues.get(&queue_id) {
                 let goes_alone = may_exceed
-                    && queue.slots.is_empty()
+                    && queue.slots().is_empty()
                     && plan.messages.is_empty()
                     && self.may_exceed_share(queue, pool);
                 let wanted = queue.next_to_fetch(&self.gate, &self.ledger);
@@ -153,7 +153,7 @@ impl Buffer {
     /// Returns for how many of its next messages a queue needs memory at once. A queue without loaded messages
     /// needs its first one, or its whole batch if batches are per key.
     fn messages_to_start(&self, queue: &KeyQueue) -> usize {
-        if !queue.slots.is_empty() {
+        if !queue.slots().is_empty() {
             return 0;
         }
         self.ledger.key_batch.map_or(1, |room| room.messages)
@@ -163,7 +163,7 @@ impl Buffer {
     fn fits_fetched(&self, queue: &KeyQueue, pool: Pool, bytes: usize) -> bool {
         let ledger = &self.ledger;
         let fits_pool = ledger.pools[pool].bytes + bytes <= ledger.share_of(pool);
-        let may_use_read_ahead = queue.is_fresh && pool == Pool::Backlog;
+        let may_use_read_ahead = queue.is_fresh() && pool == Pool::Backlog;
         ledger.charged_bytes() + bytes <= ledger.share && (fits_pool || may_use_read_ahead)
     }
 
@@ -171,7 +171,7 @@ impl Buffer {
     fn may_exceed_share(&self, queue: &KeyQueue, pool: Pool) -> bool {
         let pools = &self.ledger.pools;
         // A retry does not wait for the read-ahead of other keys, which may take long to finish.
-        pools[pool].bytes == 0 && (!queue.is_fresh || pools[Pool::ReadAhead].bytes == 0)
+        pools[pool].bytes == 0 && (!queue.is_fresh() || pools[Pool::ReadAhead].bytes == 0)
     }
 
     /// Takes in the result of a fetch, in the order of `plan`. Returns the messages that it lacks,

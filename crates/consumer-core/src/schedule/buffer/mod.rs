@@ -61,7 +61,7 @@ const SHARE_PER_REMEMBERED_KEY: usize = 1_024;
 /// A collision only makes two keys wait for each other.
 pub(crate) type QueueId = Option<u64>;
 
-/// A change to one of the consumer's fair queues, which hold the ready keys that are not fresh.
+/// A change to one of the lanes that all shards share. Only [`Lane::Fresh`] is kept in the buffer.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum LaneChange {
     Join(Lane, QueueId, Place, Start),
@@ -158,8 +158,6 @@ pub(crate) struct Buffer {
     /// False if no queue waits at the gate for an overdue call.
     may_have_overdue: bool,
     pub(super) ledger: Ledger,
-    /// The number of queues that [lack memory](KeyQueue::lacks_memory).
-    queues_lacking_memory: usize,
     hasher: RandomState,
 }
 
@@ -189,7 +187,6 @@ impl Buffer {
             gate,
             may_have_overdue: false,
             ledger: Ledger::new(share, max_window),
-            queues_lacking_memory: 0,
             hasher: RandomState::default(),
         }
     }
@@ -241,7 +238,7 @@ impl Buffer {
     /// Returns whether a key or its tenant has parked messages, behind which its next one would be parked too.
     pub(crate) fn is_parking(&self, key: &[u8]) -> bool {
         match self.queues.get(&Some(self.hasher.hash_one(key))) {
-            Some(queue) => !queue.parked.is_empty(),
+            Some(queue) => !queue.parked().is_empty(),
             None => self.tenants.is_deferring(key),
         }
     }
@@ -271,19 +268,15 @@ impl Buffer {
                 return;
             }
             let Some((queue_id, arrival)) = self.arrivals.pop_front() else { return };
-            let tenant = arrival.tenant();
-            if let Some(tenant) = tenant
+            if let Some(tenant) = arrival.tenant()
                 && self.must_defer(tenant, queue_id, &arrival)
             {
                 self.defer(tenant, queue_id, arrival);
                 continue;
             }
-            self.update_queue(queue_id, |queue, gate, ledger| {
-                queue.tenant = queue.tenant.or(tenant);
-                match arrival {
-                    Arrival::Loaded(slot) => queue.push(slot, gate, ledger),
-                    Arrival::Parked(parked) => queue.push_parked(parked, gate),
-                }
+            self.update_queue(queue_id, |queue, gate, ledger| match arrival {
+                Arrival::Loaded(slot) => queue.push(slot, gate, ledger),
+                Arrival::Parked(parked) => queue.push_parked(parked, gate),
             });
         }
     }
@@ -292,7 +285,7 @@ impl Buffer {
     fn may_enter(&self, queue_id: QueueId, id: EntryId) -> bool {
         // A redelivered message must not wait for newer ones that the watermark holds because of it.
         let is_newer_and_held = |queue: &KeyQueue| {
-            queue.state().is_held() && queue.parked.front().is_some_and(|parked| parked.id > id)
+            queue.state().is_held() && queue.parked().front().is_some_and(|parked| parked.id > id)
         };
         let keyless_queue = self.queues.get(&None);
         if queue_id.is_some() {
@@ -318,7 +311,7 @@ impl Buffer {
         change: impl FnOnce(&mut KeyQueue, &Gate, &mut Ledger) -> T,
     ) -> T {
         let (result, tenant) =
-            self.change_queue(queue_id, |queue, gate, ledger| (change(queue, gate, ledger), queue.tenant));
+            self.change_queue(queue_id, |queue, gate, ledger| (change(queue, gate, ledger), queue.tenant()));
         if let Some(tenant) = tenant {
             self.fill_shortlist(tenant);
         }
@@ -343,14 +336,10 @@ impl Buffer {
         };
         let queue = entry.get_mut();
         // Take the queue out of the counts. It is counted again below, in its new state.
-        self.ledger.parked_queues -= usize::from(!queue.parked.is_empty());
-        self.queues_lacking_memory -= usize::from(queue.lacks_memory());
-        if let Some(pool) = queue.counted_in.take() {
-            self.ledger.pools[pool].windows -= 1;
-        }
+        self.ledger.remove_queue(queue.records.counts);
         let former_listing = Listing::of(queue_id, queue);
         let was_awaiting_rest = queue.state().awaits_rest_of_batch();
-        if !std::mem::replace(&mut queue.is_changed, true) {
+        if !std::mem::replace(&mut queue.records.is_changed, true) {
             self.changed.push(queue_id);
         }
 
@@ -365,7 +354,7 @@ impl Buffer {
             NextStep::Nothing => {}
             NextStep::Remove => {
                 self.to_fetch.remove(queue_id, queue);
-                let backlog_time = entry.remove().backlog_time;
+                let backlog_time = entry.remove().backlog_time();
                 self.remember(queue_id, backlog_time);
                 self.change_listing(queue_id, former_listing, None);
                 return result;
@@ -380,19 +369,19 @@ impl Buffer {
             }
         }
         self.may_have_overdue |= queue.state() == KeyState::Held(HeldBy::OverdueCall);
-        self.ledger.parked_queues += usize::from(!queue.parked.is_empty());
-        self.queues_lacking_memory += usize::from(queue.lacks_memory());
-        queue.counted_in = queue.needs_window().then(|| queue.pool());
+        let counts = queue.counts();
+        queue.records.counts = counts;
+        self.ledger.add_queue(counts);
         let changes_place = queue.state().awaits_rest_of_batch() != was_awaiting_rest;
-        if queue.listed_in != queue.counted_in || changes_place {
+        if queue.records.fetch_list != counts.window_pool || changes_place {
             self.to_fetch.remove(queue_id, queue);
         }
-        if let Some(pool) = queue.counted_in {
-            self.ledger.pools[pool].windows += 1;
-            if queue.listed_in.is_none() && queue.next_to_fetch(&self.gate, &self.ledger).next().is_some() {
-                let work = self.tenants.waiting_work(queue);
-                self.to_fetch.push(queue_id, queue, pool, work);
-            }
+        if let Some(pool) = counts.window_pool
+            && queue.records.fetch_list.is_none()
+            && queue.next_to_fetch(&self.gate, &self.ledger).next().is_some()
+        {
+            let work = self.tenants.waiting_work(queue);
+            self.to_fetch.push(queue_id, queue, pool, work);
         }
         let listing = Listing::of(queue_id, queue);
         self.change_listing(queue_id, former_listing, listing);
@@ -594,7 +583,7 @@ impl Buffer {
         if was_fresh && let Some(first_id) = queue.first_id() {
             self.fresh.remove(&(first_id, queue_id));
         }
-        if !queue.parked.is_empty() || queue.tenant.is_some() {
+        if !queue.parked().is_empty() || queue.tenant().is_some() {
             // The tenant's next key is fetched during this call. So is the key's next batch, unless batches
             // are per key.
             self.reschedule(queue_id);
@@ -641,7 +630,7 @@ impl Buffer {
     /// Returns how many more messages of `size` bytes may be read.
     pub(super) fn room_for(&self, size: usize) -> usize {
         let ledger = &self.ledger;
-        if self.queues_lacking_memory > 0 {
+        if ledger.queues_lacking_memory > 0 {
             return 0;
         }
         let read_ahead = ledger.pools[Pool::ReadAhead].bytes;
@@ -669,7 +658,7 @@ impl Buffer {
     pub(crate) fn is_whole_shard_waiting(&self) -> bool {
         self.ledger.parked > 0
             && (!self.arrivals.is_empty()
-                || self.queues.get(&None).is_some_and(|queue| !queue.parked.is_empty()))
+                || self.queues.get(&None).is_some_and(|queue| !queue.parked().is_empty()))
     }
 
     /// Returns the ID and epoch of the message with which the shard waits for the watermark.
@@ -712,8 +701,8 @@ impl Buffer {
 
     /// Returns whether most parked messages belong to keys that are moving, such as busy ones.
     pub(super) fn is_mostly_moving(&self) -> bool {
-        let moving = self.queues.values().filter(|queue| !queue.has_just_waited);
-        let in_queues: usize = moving.map(|queue| queue.parked.len()).sum();
+        let moving = self.queues.values().filter(|queue| !queue.has_just_waited());
+        let in_queues: usize = moving.map(|queue| queue.parked().len()).sum();
         (in_queues + self.tenants.deferred_messages()) * 2 > self.ledger.parked
     }
 
@@ -748,7 +737,7 @@ impl Buffer {
     /// Returns the attempts of all messages for which Redis may be out of date, whether in memory or not.
     pub(crate) fn miscounted(&self) -> Vec<(EntryId, Attempts)> {
         let mut miscounted = self.ledger.miscounted.clone();
-        miscounted.extend(self.queues.values().flat_map(|queue| &queue.slots).filter_map(Slot::miscount));
+        miscounted.extend(self.queues.values().flat_map(|queue| queue.slots()).filter_map(Slot::miscount));
         miscounted.extend(self.arrivals.iter().filter_map(|(_, arrival)| match arrival {
             Arrival::Loaded(slot) => slot.miscount(),
             Arrival::Parked(_) => None,
@@ -803,7 +792,7 @@ impl Buffer {
             |(queue_id, queue): (&QueueId, &mut KeyQueue)| Some((*queue_id, queue.split_handed_out()?));
         let running: HashMap<QueueId, KeyQueue> = self.queues.iter_mut().filter_map(split).collect();
         self.clear();
-        for slot in running.values().flat_map(|queue| &queue.slots) {
+        for slot in running.values().flat_map(|queue| queue.slots()) {
             self.ledger.add(slot);
         }
         self.in_call = running.keys().copied().collect();

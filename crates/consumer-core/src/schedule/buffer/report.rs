@@ -77,11 +77,11 @@ impl Buffer {
                 self.index.set(RowId::Queue(queue_id), None);
                 continue;
             };
-            queue.is_changed = false;
+            queue.records.is_changed = false;
             // A message without a key delays all later ones.
             let waiting_outside = if queue_id.is_none() { self.arrivals.len() } else { 0 };
             let mut row = queue_row(queue, waiting_outside, now, clock_origin, &has_failed);
-            if let Some(key_hash) = queue.parked.front().and_then(|parked| parked.key_hash)
+            if let Some(key_hash) = queue.parked().front().and_then(|parked| parked.key_hash)
                 && retained.contains_key(&key_hash)
             {
                 behind_retained.insert(queue_id, (key_hash, queue.len() as u64));
@@ -143,7 +143,7 @@ impl Buffer {
         let failing = pending::KeyState::Failing;
         let waiting = self.index.by_state(failing).take_while(|(_, row)| row.state == failing);
         let waiting = waiting.filter_map(|(row_id, _)| self.queue_for_row(row_id));
-        let oldest_unchanged = waiting.filter(|queue| !queue.is_changed).take(1);
+        let oldest_unchanged = waiting.filter(|queue| !queue.records.is_changed).take(1);
         // The index does not know yet what has become of these.
         let changed = self.changed.iter().chain(&self.in_call).filter_map(|id| self.queues.get(id));
         oldest_unchanged.chain(changed).filter_map(KeyQueue::failed).min_by_key(|failed| failed.id)
@@ -159,7 +159,7 @@ impl Buffer {
             let Some(queue_id) = queue_of_row(&row_id) else { continue };
             // The message of a discarded call may be in its queue a second time, and that copy has to stay.
             let is_retried = |queue: &KeyQueue| {
-                queue.state().is_blocked() || (queue.failed().is_some() && !queue.discards_results)
+                queue.state().is_blocked() || (queue.failed().is_some() && !queue.discards_results())
             };
             if self.queues.get(&queue_id).is_some_and(is_retried) {
                 messages.insert(id, queue_id);

@@ -196,10 +196,10 @@ impl Buffer {
         if let Some(queue) = self.queues.get(&queue_id)
             && let Some(position) = queue.position(id)
         {
-            return Some(match queue.slots.get(position) {
+            return Some(match queue.slots().get(position) {
                 _ if queue.is_handed_out(position) && !mutant!(SkipsRunningMessage) => Buffered::HandedOut,
                 Some(slot) => Buffered::Loaded(slot),
-                None => Buffered::Parked(&queue.parked[position - queue.slots.len()]),
+                None => Buffered::Parked(&queue.parked()[position - queue.slots().len()]),
             });
         }
         let deferred = self.tenants.deferred_of(queue_id);

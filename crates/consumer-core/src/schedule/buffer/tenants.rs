@@ -103,7 +103,7 @@ impl Tenants {
     ///
     /// The tenants' pool compares whole tenants by their messages, because each key of a flood has little work.
     pub(super) fn waiting_work(&self, queue: &KeyQueue) -> Duration {
-        match queue.tenant.and_then(|id| self.by_id.get(&id)) {
+        match queue.tenant().and_then(|id| self.by_id.get(&id)) {
             Some(tenant) if queue.pool() == Pool::Tenant => {
                 ASSUMED_MESSAGE_TIME.saturating_mul(u32::try_from(tenant.waiting()).unwrap_or(u32::MAX))
             }
@@ -113,15 +113,15 @@ impl Tenants {
 
     /// Returns whether another key of the queue's tenant is waiting.
     pub(super) fn has_other_waiting_key(&self, queue: &KeyQueue) -> bool {
-        let tenant = queue.tenant.and_then(|id| self.by_id.get(&id));
-        tenant.is_some_and(|tenant| tenant.waiting() > queue.counted_demand.messages)
+        let tenant = queue.tenant().and_then(|id| self.by_id.get(&id));
+        tenant.is_some_and(|tenant| tenant.waiting() > queue.records.demand.messages)
     }
 
     /// Updates the demand of the queue's tenant, after the queue has changed.
     pub(super) fn recount(&mut self, queue: &mut KeyQueue) {
-        let Some(id) = queue.tenant else { return };
+        let Some(id) = queue.tenant() else { return };
         let new = queue.demand();
-        let former = std::mem::replace(&mut queue.counted_demand, new);
+        let former = std::mem::replace(&mut queue.records.demand, new);
         let tenant = self.by_id.entry(id).or_default();
         tenant.demand.replace_part(former, new);
         self.shortlist_bytes = self.shortlist_bytes - former.shortlist_bytes + new.shortlist_bytes;
@@ -130,7 +130,7 @@ impl Tenants {
         } else if tenant.name.is_none()
             && tenant.backlog() > 1
             && let Some(separator) = &self.separator
-            && let Some(key) = queue.slots.front().and_then(|slot| slot.entry.key())
+            && let Some(key) = queue.slots().front().and_then(|slot| slot.entry.key())
         {
             tenant.name = tenant_of(key, separator).map(shorten_key);
         }
@@ -150,7 +150,7 @@ impl Tenants {
 
 impl Buffer {
     pub(in crate::schedule) fn tenant_of(&self, queue_id: QueueId) -> Option<TenantId> {
-        self.queues.get(&queue_id)?.tenant
+        self.queues.get(&queue_id)?.tenant()
     }
 
     /// Has a ready key wait for its tenant's turn.
@@ -183,7 +183,7 @@ impl Buffer {
         let mut oldest: HashMap<_, _> =
             self.tenants.first_deferred().map(|parked| (parked.tenant, parked.id)).collect();
         for (id, row_id) in self.unlisted_queues() {
-            let tenant = self.queue_for_row(row_id).and_then(|queue| queue.tenant);
+            let tenant = self.queue_for_row(row_id).and_then(|queue| queue.tenant());
             let known = oldest.entry(tenant).or_insert(id);
             *known = id.min(*known);
         }
@@ -251,9 +251,6 @@ impl Buffer {
             tenant.deferred_keys.remove(&(first.id, queue_id));
             tenant.deferred_messages -= messages.len();
         }
-        self.change_queue(queue_id, |queue, _, _| {
-            queue.tenant = id;
-            queue.push_deferred(messages);
-        });
+        self.change_queue(queue_id, |queue, _, _| queue.push_deferred(messages));
     }
 }
