@@ -83,7 +83,7 @@ failover: redis ## Account for every message through failovers on Redis 8.8 and 
 	scripts/test failover
 
 parking: redis ## Simulate the scheduler on many more schedules, and park a million messages
-	$(CARGO) test --locked --release --workspace --lib -- --ignored schedule::simulation
+	$(CARGO) test --locked --release --workspace --lib -- --include-ignored --show-output schedule::simulation
 	$(CARGO) test --locked --release --workspace --test client -- --ignored consumer::parking
 
 SOAK_MINUTES ?= 25

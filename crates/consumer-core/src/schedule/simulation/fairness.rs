@@ -316,6 +316,15 @@ fn busy_shard_does_not_delay_other_shards_in_shard_order() {
     assert_eq!(world.first_parked_at, None, "parking would let the reader find no other key");
 }
 
+/// Each key's messages follow each other, and are finished before the key becomes busy.
+#[test]
+fn reader_finds_keys_for_idle_handlers() {
+    let messages = (0..20_000).map(|index| Message::new(FIRST_HEALTHY_KEY + index / 200, millis(2)));
+    let mut world = world(Setup { shards: 1, ..Setup::default() }, messages);
+    let row = world.measure("runs of 200 messages per key", seconds(1)..seconds(2), is_healthy);
+    assert!(row.healthy.handlers > 14.0);
+}
+
 #[test]
 fn backlog_of_quick_calls_is_read_once() {
     let mut rng = StdRng::seed_from_u64(0);

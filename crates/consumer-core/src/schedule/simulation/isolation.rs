@@ -223,6 +223,15 @@ fn other_keys_pass_the_backlogs_of_held_keys() {
 }
 
 #[test]
+fn other_keys_pass_the_backlog_of_a_call_that_hangs() {
+    let end = seconds(10);
+    let hanging = (0..12_000).map(|_| Message::new(0, seconds(300)));
+    let mut world = world(setup(1, 16), hanging.chain(healthy_traffic(30, millis(100), end)));
+    let row = world.measure("a backlog behind a call that hangs", seconds(2)..end, is_healthy);
+    assert!(row.first_wait <= seconds(1) && row.wait <= millis(100));
+}
+
+#[test]
 fn other_keys_pass_declined_ones() {
     let end = seconds(10);
     let declined = failing_keys(1_000, millis(20)).map(|message| Message { is_declined: true, ..message });

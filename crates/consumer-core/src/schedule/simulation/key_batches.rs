@@ -88,6 +88,20 @@ fn keys_take_turns_with_whole_batches_if_memory_is_short() {
     assert!(in_whole_batches > 24_000, "{in_whole_batches}");
 }
 
+/// Each batch needs four fetches, and the memory has room for three batches.
+#[test]
+fn parts_of_batches_do_not_use_up_the_memory() {
+    let setup = Setup { shards: 1, share: 128_000, read_ahead: 10, concurrency: 3, ..per_key(40) };
+    let first = (0..20).map(|key| Message {
+        inherited: Attempts { count: 1, interrupted: 1, retry_at: seconds(2), ..Attempts::default() },
+        ..Message::new(key, seconds(1))
+    });
+    let later = (0..20).flat_map(|key| repeat_n(Message::new(key, seconds(1)), 39));
+    let mut world = world(setup, first.chain(later));
+    world.run_to_end();
+    assert!(world.now < seconds(30), "{:?}", world.now);
+}
+
 #[test]
 fn other_keys_pass_long_backlogs() {
     let backlogs = (0..8).flat_map(|key| conversation(key, seconds(2), 2_000));

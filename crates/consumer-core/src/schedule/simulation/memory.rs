@@ -89,6 +89,42 @@ fn retry_fetches_none_of_the_messages_behind_it() {
     assert!(world.fetches.iter().sum::<usize>() <= world.calls.len());
 }
 
+/// The busy keys outrun Redis, so one of them always needs a fetch.
+#[test]
+fn retry_is_fetched_between_the_fetches_of_busy_keys() {
+    let recovers_at = seconds(4);
+    // Their backlogs are parked while their first messages wait for a retry.
+    let mut busy: Vec<Message> = (0..20_000).map(|index| Message::new(index % 16, millis(1))).collect();
+    for message in &mut busy[..16] {
+        message.inherited.record(AttemptEnd::Failed);
+        message.inherited.retry_at = recovers_at;
+    }
+    let failing_once = Message {
+        published_at: recovers_at,
+        fails_once: true,
+        ..Message::new(FIRST_HEALTHY_KEY, QUICK_CALL)
+    };
+    let mut world =
+        world(Setup { round_trip: millis(10), ..setup(1) }, busy.into_iter().chain([failing_once]));
+    let row = world.measure("one failure beside keys that outrun Redis", recovers_at..seconds(8), is_healthy);
+    assert!(row.wait < seconds(1));
+}
+
+/// The large message needs the whole pool, into which the busy keys' new messages keep arriving.
+#[test]
+fn large_message_is_fetched_beside_the_new_messages_of_busy_keys() {
+    let end = seconds(20);
+    let steady = (0..2_000).map(|index| Message {
+        published_at: millis(10) * index as u32,
+        ..Message::new(index % 4, millis(41))
+    });
+    let large =
+        Message { published_at: seconds(5), size: 40 << 20, ..Message::new(FIRST_HEALTHY_KEY, QUICK_CALL) };
+    let long_call = Message { published_at: seconds(4), ..Message::new(FIRST_HEALTHY_KEY, seconds(2)) };
+    let mut world = world(setup(1), steady.chain([long_call, large]));
+    assert!(world.measure("a large message beside busy keys", seconds(5)..end, is_healthy).wait < seconds(5));
+}
+
 /// Each shard holds one retry that is larger than its share.
 #[test]
 fn large_retries_of_many_shards_leave_a_budget_for_reading() {

@@ -1,6 +1,6 @@
 //! Thousands of keys in trouble delay no other key, and their statuses stay current.
 
-use rsc_protocol::pending::KeyState;
+use rsc_protocol::pending::{KeyState, ShardReport};
 
 use super::*;
 
@@ -122,6 +122,16 @@ fn hundreds_of_prime_suspects_end_one_after_another_beside_other_keys() {
     last_starts.sort_unstable();
     assert!(last_starts.windows(2).all(|pair| (2_000..2_100).contains(&(pair[1] - pair[0]).as_millis())));
     assert!(service.longest_healthy_wait(restarted_at) < SECOND);
+}
+
+#[test]
+fn handlers_that_are_kept_from_a_tenant_are_not_reported_as_idle() {
+    let options = Options::with(|settings| settings.tenant_separator = Some(":".to_owned()));
+    let mut service = Service::start(options, (0..100).map(|key| Message::healthy(key, 10 * SECOND)));
+    service.run_for(5 * SECOND);
+    assert_eq!(service.starts.iter().flatten().count(), 12);
+    let report = ShardReport::decode(service.shards[0].report.as_bytes()).unwrap();
+    assert!(report.queued_id.is_some() && !report.has_idle_handlers);
 }
 
 #[test]
