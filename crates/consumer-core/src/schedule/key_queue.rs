@@ -78,14 +78,14 @@ enum Standing {
     SharesTenantTurns,
 }
 
-/// What the buffer has recorded about a queue, so that it can undo that when the queue changes.
+/// The buffer's records of a queue, from which it updates its counts and lists when the queue changes.
 ///
-/// The queue itself never uses it.
+/// The queue itself never uses them.
 #[derive(Debug, Default)]
 pub(super) struct Records {
-    /// What the ledger's counts include for this queue.
+    /// This queue's part of the ledger's counts.
     pub(super) counts: QueueCounts,
-    /// What its tenant's demand includes for this queue.
+    /// This queue's part of its tenant's demand.
     pub(super) demand: Demand,
     /// The pool whose fetch list contains this queue.
     pub(super) fetch_list: Option<Pool>,

@@ -21,7 +21,7 @@ pub(super) struct Usage {
     pub(super) is_fetch_waiting: bool,
 }
 
-/// What one queue adds to the ledger's counts of queues.
+/// One queue's part of the ledger's counts of queues.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct QueueCounts {
     pub(super) has_parked: bool,

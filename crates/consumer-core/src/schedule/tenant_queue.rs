@@ -3,8 +3,8 @@
 //! [`Lane::Tenant`] and [`Lane::Retry`] each have such a queue. The keys without a tenant count as one tenant.
 //! A turn costs a tenant the time of its last message, so that slow calls win it no more handlers.
 //!
-//! In [`Lane::Tenant`], each tenant has a [`Lane::Fresh`] and a [`Lane::Backlog`] of its own, in which its busy keys make way for
-//! its other keys.
+//! In [`Lane::Tenant`], each tenant has a [`Lane::Fresh`] and a [`Lane::Backlog`] of its own, in which its
+//! busy keys make way for its other keys.
 
 use std::hash::Hash;
 use std::time::Duration;
