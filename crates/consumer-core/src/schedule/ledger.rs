@@ -17,7 +17,7 @@ pub(super) struct Usage {
     pub(super) bytes: usize,
     /// The number of windows that divide the pool. A key that is blocked or held has none.
     pub(super) windows: usize,
-    /// Whether a key's first message is waiting for the pool's memory to become free.
+    /// Whether a key's first message is waiting for the pool's memory to become free, or needs all of it.
     pub(super) is_fetch_waiting: bool,
 }
 

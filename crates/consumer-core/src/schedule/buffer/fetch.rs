@@ -103,7 +103,9 @@ impl Buffer {
         pools.rotate_left(last.map_or(0, |position| position + 1));
         for pool in pools {
             let plan = self.plan_fetch_into(pool, max, pool != Pool::Retry || has_room_for_large_retry);
-            self.ledger.pools[pool].is_fetch_waiting = plan.lacks_memory;
+            // New messages must not enter the pool while a fetch that needs all of it is on its way.
+            let exceeds_pool = plan.bytes > self.ledger.share_of(pool);
+            self.ledger.pools[pool].is_fetch_waiting = plan.lacks_memory || exceeds_pool;
             if !plan.messages.is_empty() {
                 return plan;
             }
