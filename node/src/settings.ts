@@ -98,7 +98,8 @@ export interface ConsumerOptions extends ConnectionOptions {
   keyField?: string;
   /**
    * Ends the tenant's name in a key, such as `":"` for `acme:order-7`. One tenant's flood then
-   * delays only that tenant. It has 1 to 16 bytes, and cannot be combined with `order: "shard"`.
+   * delays only that tenant, and gets about three quarters of the handlers. It has 1 to 16 bytes,
+   * and cannot be combined with `order: "shard"`.
    */
   tenantSeparator?: string;
   /** Unique among running consumers. Default: the host name and a random suffix. */

@@ -171,8 +171,9 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
             key_field: The field with the key of messages that other producers, such as Debezium,
                 have written. Default: such messages have no key, and are handled one at a time.
             tenant_separator: Ends the tenant's name in a key, such as ":" for "acme:order-7". One
-                tenant's flood then delays only that tenant. It has 1 to 16 bytes, and cannot be
-                combined with `order="shard"`. Default: keys have no tenants.
+                tenant's flood then delays only that tenant, and gets about three quarters of
+                the handlers. It has 1 to 16 bytes, and cannot be combined with `order="shard"`.
+                Default: keys have no tenants.
             on_assigned: Runs before a shard's first message is read.
             on_revoked: Runs after a shard's last message. The next owner waits for it.
             on_lost: Runs instead of `on_revoked` if the consumer or its drain timed out.

@@ -15,6 +15,8 @@ MESSAGES = 50_000
 CONCURRENCY = 256
 # As a share of the rate without the option.
 TARGET = 0.9
+# A lone tenant gets three quarters of the handlers.
+LONE_TENANT_TARGET = 0.75 * TARGET
 
 
 def backlog_of(title: str, key_format: str) -> Scenario:
@@ -26,8 +28,8 @@ def backlog_of(title: str, key_format: str) -> Scenario:
 
 
 BACKLOGS = [
-    backlog_of("One tenant", "acme:order-{}"),
-    backlog_of("A tenant for each key", "tenant-{}:order"),
+    (backlog_of("One tenant", "acme:order-{}"), LONE_TENANT_TARGET),
+    (backlog_of("A tenant for each key", "tenant-{}:order"), TARGET),
 ]
 
 
@@ -39,13 +41,13 @@ def main() -> None:
     for client in rsc_in_python(build), rsc_in_node(build):
         plain = replace(client, concurrency=CONCURRENCY)
         with_tenants = replace(plain, name=f"{plain.name}, with tenants", tenant_separator=":")
-        for backlog in BACKLOGS:
+        for backlog, target in BACKLOGS:
             rate, plain_rate = backlog.measure([with_tenants, plain], ROUNDS)
             name = f"{backlog.title} ({client.name})"
             ratio = rate / plain_rate
             lines.append(f"| {name} | {rate:,.0f} | {plain_rate:,.0f} | {ratio:.0%} |")
-            if ratio < TARGET:
-                lines.append(f"missed target: {name} | {ratio:.0%} | at least {TARGET:.0%}")
+            if ratio < target:
+                lines.append(f"missed target: {name} | {ratio:.0%} | at least {target:.0%}")
     print("\n".join(lines))
 
 

@@ -237,7 +237,7 @@ impl ConsumerBuilder {
     }
 
     /// Shares the handlers between tenants, so that one tenant's flood of keys delays only that tenant.
-    /// Default: none, so the handlers are shared between keys.
+    /// One tenant then gets about three quarters of them. Default: none, so they are shared between keys.
     ///
     /// A key's tenant is the part before the first `separator`: with `":"`, the key `acme:order-7` belongs to
     /// `acme`. A key without the separator has no tenant (protocol: "Tenants"). The separator must have 1 to

@@ -191,10 +191,11 @@ fn apply(step: &mut Step<'_>, sessions: &mut Sessions, calls: &mut Calls, event:
 /// its report.
 fn observe_handlers(step: &mut Step<'_>, calls: &Calls) {
     let consumer = &mut *step.consumer;
+    let lacks_handlers = consumer.idle_handlers == 0 && consumer.scheduler.has_work_besides_retries();
     let handlers = HandlerUse {
-        has_waiting_key: consumer.idle_handlers == 0 && consumer.scheduler.has_work_besides_retries(),
+        has_waiting_key: lacks_handlers || consumer.scheduler.keeps_handlers_from_tenants(),
         taken: calls.taken_handlers(),
-        configured: consumer.settings.concurrency as usize,
+        usable: (consumer.settings.concurrency as usize).saturating_sub(consumer.idle_handlers),
     };
     if let Some(count) = consumer.saturation.observe(handlers, step.now) {
         step.actions.push(Action::Report { shard: 0, notice: Notice::HandlersTaken(count) });

@@ -112,14 +112,15 @@ impl ConsumerCore {
     }
 
     /// Returns whether a session waits for a call that has not reached `handler_timeout`: its own, or any
-    /// other while no handler is free.
+    /// other while keys lack handlers.
     #[must_use]
     pub fn waits_for_long_call(&self, session: SessionId, now: Duration) -> bool {
         let timeout = self.consumer.settings.handler_timeout;
         let has_call =
             |shard: &Shard| shard.newest_running_since().is_some_and(|since| now < since + timeout);
-        self.messages(session).is_some_and(has_call)
-            || (self.consumer.idle_handlers == 0 && self.consumer.scheduler.shards().any(has_call))
+        let scheduler = &self.consumer.scheduler;
+        let lacks_handlers = self.consumer.idle_handlers == 0 || scheduler.keeps_handlers_from_tenants();
+        self.messages(session).is_some_and(has_call) || (lacks_handlers && scheduler.shards().any(has_call))
     }
 
     /// Returns a session's oldest message that has failed and blocks its key.

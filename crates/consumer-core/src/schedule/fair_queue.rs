@@ -107,7 +107,7 @@ impl<K: Copy + Eq + Hash> FairQueue<K> {
         self.keys.is_empty()
     }
 
-    /// Returns the keys in the order of `order`.
+    /// Returns the keys in the given order.
     pub(super) fn keys(&self, order: QueueOrder) -> impl Iterator<Item = K> {
         let positions = match order {
             QueueOrder::Fair => &self.by_virtual_time,

@@ -328,7 +328,7 @@ impl Scheduler {
         self.has_work_in(Lane::Fresh) || self.has_work_in(Lane::Tenant) || self.has_work_in(Lane::Backlog)
     }
 
-    /// Returns whether keys are ready that may not start, because their tenants run too many calls.
+    /// Returns whether the keys of [`Lane::Tenant`] all wait because their tenants run too many calls.
     pub(crate) fn keeps_handlers_from_tenants(&self) -> bool {
         !self.tenant_lane.is_empty() && !self.has_work_in(Lane::Tenant)
     }

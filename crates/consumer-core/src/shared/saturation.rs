@@ -16,12 +16,13 @@ const WASTED_AFTER: Duration = Duration::from_secs(1);
 /// The state of a consumer's handlers after an event.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct HandlerUse {
-    /// Whether a key is ready to run, and no handler asks for it. Retries do not count.
+    /// Whether a key is ready to run, and no handler that it may use asks for it. Retries do not count.
     pub(crate) has_waiting_key: bool,
     /// The handlers that are in a call.
     pub(crate) taken: usize,
-    /// The configured number. An application that asks for its messages can have more.
-    pub(crate) configured: usize,
+    /// The configured number, less those that are kept from a tenant. An application that asks for its
+    /// messages can have more.
+    pub(crate) usable: usize,
 }
 
 #[derive(Debug, Default)]
@@ -61,7 +62,7 @@ impl Saturation {
         let wait = self.wait.get_or_insert(Wait { since: now, handlers: 0, wasted: Duration::ZERO });
         if handlers.taken > 0 {
             // A handler that is between two calls is no more available than the others.
-            wait.handlers = wait.handlers.max(handlers.taken).max(handlers.configured);
+            wait.handlers = wait.handlers.max(handlers.taken).max(handlers.usable);
         }
         let count = wait.handlers;
         (self.are_all_taken(now) && !std::mem::replace(&mut self.is_logged, true)).then_some(count)
@@ -119,7 +120,7 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
     const TIMEOUT: Duration = Duration::from_secs(15);
     /// One of the handlers is between two calls.
-    const BUSY: HandlerUse = HandlerUse { has_waiting_key: true, taken: 15, configured: 16 };
+    const BUSY: HandlerUse = HandlerUse { has_waiting_key: true, taken: 15, usable: 16 };
 
     /// Ends the `calls` in each of the `seconds`, and returns the report after each.
     fn run(
