@@ -147,7 +147,7 @@ impl ServerError {
             "NOAUTH" | "WRONGPASS" => Hint::CREDENTIALS,
             "READONLY" => Hint::ConnectToMaster,
             "MOVED" | "ASK" => Hint::Check(&[super::Setting::Mode]),
-            "OOM" => Hint::Text("redis has reached maxmemory: raise it or remove data; nothing was written"),
+            "OOM" => Hint::Text("redis has reached maxmemory: raise it or remove data"),
             "NOREPLICAS" => Hint::Text("reconnect enough replicas to satisfy min-replicas-to-write"),
             "LOADING" => Hint::Text("retry once redis has loaded its data"),
             "MISCONF" => Hint::Text("redis cannot save to disk: check its log and disk"),
