@@ -50,6 +50,8 @@ pub(crate) struct Member {
     timer: u64,
     /// The held keys of the last response, which only a mutant has yet to adopt.
     late_held_keys: Vec<HeldKey>,
+    /// Whether it has left `keyWatermarkHash` out of a request since it last had held keys.
+    has_declined_held_keys: bool,
 }
 
 impl Member {
@@ -116,14 +118,19 @@ impl StreamWorld {
     }
 
     /// Checks that a member with shards has the two watermarks of the metadata version that it reports.
+    ///
+    /// One that has declined the held keys may lack them, until it has received them again.
     fn check_watermarks(&mut self, consumer: usize, request: &HeartbeatRequest) {
+        let has_declined = self.consumers[consumer].member.has_declined_held_keys;
         let group = self.consumers[consumer].group;
         let version = (group, request.metadata_version, request.metadata_token.clone().unwrap_or_default());
         let Some(stored) = self.orderings.get(&version) else { return };
         let expected = Watermarks::new(Some(stored.watermark), stored.key_watermark.clone());
+        let without_held_keys = Watermarks::new(Some(stored.watermark), None);
         if let Some(state) = &self.consumers[consumer].member.state
             && !request.owned_shards.is_empty()
             && *state.watermarks() != expected
+            && !(has_declined && *state.watermarks() == without_held_keys)
         {
             let found = state.watermarks();
             let message = format!("watermarks-match: consumer {consumer} has {found:?}, not {expected:?}");
@@ -222,6 +229,11 @@ impl StreamWorld {
             Action::Send(request) => {
                 member.sequence = request.sequence.unwrap_or(member.sequence);
                 member.request_id.clone_from(&request.request_id);
+                match request.key_watermark_hash.as_deref() {
+                    None => member.has_declined_held_keys = true,
+                    Some("") => {}
+                    Some(_) => member.has_declined_held_keys = false,
+                }
                 if request.member_epoch == HeartbeatEpoch::JOIN {
                     member.waiting_join = Some(*request);
                 } else {

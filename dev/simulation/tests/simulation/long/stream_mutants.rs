@@ -24,7 +24,7 @@ const RESIZE_CASES: &[Case] = &[
     ("LagInsteadOfRange", "", NoFaults, 2),
     ("DanglingEntriesCounted", "", Crash, 39),
     ("DeletedWithoutCheck", "", NoFaults, 456),
-    ("StaleDrainCheckUsed", "", NoFaults, 26),
+    ("StaleDrainCheckUsed", "", NoFaults, 11),
     ("MissingMetadataIgnored", "", Rollback, 55),
 ];
 
@@ -38,7 +38,7 @@ const ROUTING_LEASE_CASES: &[Case] = &[
 
 const KEY_ORDER_CASES: &[Case] = &[
     ("OlderLayoutAppended", "key-order", NoFaults, 2),
-    ("FencesNotRaised", "key-order", NoFaults, 8),
+    ("FencesNotRaised", "key-order", NoFaults, 6),
     ("PreviousFenceNotRaised", "key-order", Crash, 2),
     ("RejectedSentLast", "key-order", NoFaults, 2),
     ("RemovedShardsNotMeasured", "key-order", NoFaults, 7),
@@ -52,7 +52,7 @@ const HELD_KEY_CASES: &[Case] = &[
     ("CursorReadAgain", "key-order", NoFaults, 6),
     ("FenceReadAfterWalk", "key-order", NoFaults, 6),
     ("ScanLimitIgnored", "key-order", NoFaults, 7),
-    ("NewestEpochHeld", "key-order", NoFaults, 6),
+    ("NewestEpochHeld", "key-order", NoFaults, 14),
     ("EpochAdoptedFirst", "watermarks-match", NoFaults, 3),
     ("AbsentHeldKeysKept", "watermarks-match", NoFaults, 3),
     ("HeldKeysKnownByVersion", "watermarks-match", Rollback, 149),
@@ -61,12 +61,12 @@ const HELD_KEY_CASES: &[Case] = &[
 const LARGE_RUN_CASES: &[Case] = &[("FewKeysHeld", "other-keys-finish", NoFaults, 992)];
 
 const RETAINED_KEY_CASES: &[Case] = &[
-    ("RecordsIgnored", "one-handler", Network, 1_005),
+    ("RecordsIgnored", "one-handler", Network, 1_001),
     ("ExpiryIgnoresStamp", "one-handler", NoFaults, 1_010),
     ("WillFreesAnyRecord", "one-handler", NoFaults, 1_034),
     ("RecordLeaseFromReply", "one-handler", Network, 1_071),
     ("KeyFreedBeforeClaim", "key-order", Network, 1_003),
-    ("ReleasedBeforeStore", "one-handler", Network, 1_022),
+    ("ReleasedBeforeStore", "one-handler", Network, 1_051),
     ("SeekIgnoresRecords", "seek-when-free", NoFaults, 1_011),
 ];
 
@@ -86,7 +86,7 @@ const CONSUMER_CASES: &[Case] = &[
 ];
 
 const SKIP_CASES: &[Case] = &[
-    ("SkipEndsBeforeBuffering", "skip-is-kept", NoFaults, 900),
+    ("SkipEndsBeforeBuffering", "skip-is-kept", NoFaults, 901),
     ("ReleasedKeyIgnoresSkip", "skip-is-kept", NoFaults, 902),
 ];
 
