@@ -24,10 +24,13 @@ fn is_list_of_requests(answer: &Event<'_>) -> bool {
 }
 
 impl World {
-    fn pass_late_answers_in_reverse(&mut self, consumer: usize) {
+    /// Passes the late answers, with the lists of requests last and in reverse. No call may start meanwhile.
+    fn pass_late_answers_out_of_order(&mut self, consumer: usize) {
         let answers = std::mem::take(&mut self.consumers.get_mut(&consumer).unwrap().late_answers);
-        for answer in answers.into_iter().rev() {
+        let (lists, others): (Vec<_>, Vec<_>) = answers.into_iter().partition(is_list_of_requests);
+        for answer in others.into_iter().chain(lists.into_iter().rev()) {
             self.handle(consumer, answer);
+            assert_eq!(self.take(consumer, CallKind::Handler), None);
         }
     }
 
@@ -262,7 +265,7 @@ fn late_list_of_requests_does_not_drop_the_skip_of_a_retained_message() {
     world.consumers.get_mut(&consumer).unwrap().is_late =
         |request| matches!(request, Request::ReadRequests { .. } | Request::LookUpPending(_));
     while !world.consumers[&consumer].late_answers.iter().any(is_list_of_requests) {
-        world.pass_late_answers_in_reverse(consumer);
+        world.pass_late_answers_out_of_order(consumer);
         world.wait(consumer, SECOND);
     }
 
@@ -271,8 +274,7 @@ fn late_list_of_requests_does_not_drop_the_skip_of_a_retained_message() {
     fixture.retained = RetainedKeys::default();
     for _ in 0..5 {
         world.wait(consumer, SECOND / 2);
-        world.pass_late_answers_in_reverse(consumer);
-        assert_eq!(world.take(consumer, CallKind::Handler), None);
+        world.pass_late_answers_out_of_order(consumer);
     }
     assert_eq!(world.consumers[&consumer].dead_letters, [[1]]);
 }
