@@ -57,8 +57,6 @@ pub enum Mutant {
     MixKeys,
     /// A batch per key starts without the key's parked messages.
     StartPartialBatch,
-    /// A key keeps waiting for the rest of its batch although there is no memory for it.
-    AwaitBatchWithoutMemory,
 
     /// A message starts although its epoch is above the watermark.
     WatermarkIgnored,

@@ -99,8 +99,18 @@ impl<K: Copy + Eq + Hash> FairQueue<K> {
         self.by_work.insert(waiting.by_work, key);
     }
 
-    pub(super) fn contains(&self, key: K) -> bool {
-        self.keys.contains_key(&key)
+    /// Changes a key's waiting work, and keeps its place in the fair order.
+    pub(super) fn set_work(&mut self, key: K, work: Duration) {
+        let Some(waiting) = self.keys.get_mut(&key).filter(|waiting| waiting.by_work.time != work) else {
+            return;
+        };
+        self.by_work.remove(&waiting.by_work);
+        waiting.by_work.time = work;
+        self.by_work.insert(waiting.by_work, key);
+    }
+
+    pub(super) fn least_work(&self) -> Option<Duration> {
+        self.by_work.first_key_value().map(|(position, _)| position.time)
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -116,12 +126,14 @@ impl<K: Copy + Eq + Hash> FairQueue<K> {
         positions.values().copied()
     }
 
-    /// Removes a key whose call starts. The cost of a fair turn is divided among the waiting keys.
-    pub(super) fn start(&mut self, key: K, order: QueueOrder) {
-        if let (Some(waiting), QueueOrder::Fair) = (self.keys.get(&key), order) {
-            self.virtual_time += waiting.cost / u32::try_from(self.keys.len()).unwrap_or(u32::MAX);
+    /// Removes a key whose call starts, and returns its cost. That of a fair turn is divided among the waiting keys.
+    pub(super) fn start(&mut self, key: K, order: QueueOrder) -> Duration {
+        let cost = self.keys.get(&key).map_or(Duration::ZERO, |waiting| waiting.cost);
+        if order == QueueOrder::Fair {
+            self.virtual_time += cost / u32::try_from(self.keys.len().max(1)).unwrap_or(u32::MAX);
         }
         self.remove(key);
+        cost
     }
 
     pub(super) fn remove(&mut self, key: K) {

@@ -18,7 +18,6 @@ use super::lane::Lane;
 use super::ledger::{Ledger, QueueCounts, Room};
 use super::retained_call::RetainedCall;
 use super::slot::{Disposition, FailedMessage, Failure, Parked, Pool, Slot, StoredCount};
-use super::tenant_queue::Place;
 use crate::model::ids::TenantId;
 use crate::model::watermarks::Admission;
 
@@ -41,8 +40,8 @@ pub(super) enum NextStep {
     Nothing,
     /// The queue is empty.
     Remove,
-    /// The key is ready, and this is its first message.
-    Join(Lane, EntryId),
+    /// The key has become ready.
+    Join(Lane),
 }
 
 /// The work of one key or tenant that waits only for its payload or a handler, and has not failed.
@@ -72,10 +71,10 @@ impl Demand {
 enum Standing {
     /// The reader waits for its messages.
     Fresh,
-    /// It has been blocked, held, busy or retried, so it keeps only a window in memory.
-    HasWaited,
-    /// It also waits in [`Lane::Tenant`], except for its retries.
+    /// It waits in [`Lane::Tenant`], and keeps only a window in memory.
     SharesTenantTurns,
+    /// It has been blocked, held, busy, declined or retried, and keeps only a window in memory.
+    HasWaited,
 }
 
 /// The buffer's records of a queue, from which it updates its counts and lists when the queue changes.
@@ -187,8 +186,8 @@ impl KeyQueue {
         self.standing == Standing::Fresh
     }
 
-    fn end_freshness(&mut self) {
-        self.standing = self.standing.max(Standing::HasWaited);
+    fn mark_waited(&mut self) {
+        self.standing = Standing::HasWaited;
     }
 
     fn wait_for(&mut self, wait: Wait) {
@@ -250,7 +249,7 @@ impl KeyQueue {
         self.tenant = self.tenant.or(slot.tenant);
         let is_held = slot.admission(gate) != Admission::Start;
         if is_held {
-            self.end_freshness();
+            self.mark_waited();
         }
         let follows_parked = !self.parked.is_empty() && !mutant!(PassParked);
         let stays_in_memory = if is_held || follows_parked {
@@ -273,7 +272,7 @@ impl KeyQueue {
         self.tenant = self.tenant.or(parked.tenant);
         // The reader stops for a fresh key's parked messages, and a retry can wait long for memory.
         if parked.admission(gate) != Admission::Start || parked.is_repeated() {
-            self.end_freshness();
+            self.mark_waited();
         }
         self.insert_parked(parked);
     }
@@ -286,25 +285,11 @@ impl KeyQueue {
         self.move_to_tenant_lane();
     }
 
-    /// Has the key share its tenant's turns from now on, if it is about to choose its lane.
+    /// Has a fresh key share its tenant's turns, if it is about to choose its lane.
     pub(super) fn move_to_tenant_lane(&mut self) {
-        if self.state.awaits_fetch() || self.state.is_held() {
-            self.standing = Standing::SharesTenantTurns;
+        if self.state.awaits_fetch() {
+            self.standing = self.standing.max(Standing::SharesTenantTurns);
         }
-    }
-
-    /// Returns where a key that is ready waits, if its `lane` is divided among the tenants.
-    pub(super) fn place_in(&self, lane: Lane) -> Place {
-        let lane = match lane {
-            Lane::Tenant if self.counts_towards_shortlist() => Lane::Fresh,
-            Lane::Tenant => Lane::Backlog,
-            Lane::Fresh | Lane::Backlog | Lane::Retry => lane,
-        };
-        Place { tenant: self.tenant, lane }
-    }
-
-    fn counts_towards_shortlist(&self) -> bool {
-        !self.is_busy() && self.pool() != Pool::Retry
     }
 
     pub(super) fn demand(&self) -> Demand {
@@ -318,7 +303,7 @@ impl KeyQueue {
             Some(slot) => Some(slot.entry.size),
             None => self.parked.front().map(Parked::size),
         };
-        match first_size.filter(|_| self.counts_towards_shortlist()) {
+        match first_size.filter(|_| !self.is_busy() && self.pool() != Pool::Retry) {
             Some(shortlist_bytes) => {
                 Demand { messages: self.len(), behind_calls: 0, shortlist_keys: 1, shortlist_bytes }
             }
@@ -391,7 +376,7 @@ impl KeyQueue {
         };
         if is_repeated && !mutant!(RetriesShareWindows) {
             Pool::Retry
-        } else if self.standing == Standing::SharesTenantTurns && !self.is_busy() {
+        } else if self.tenant.is_some() && !self.is_fresh() && !self.is_busy() {
             Pool::Tenant
         } else {
             Pool::Backlog
@@ -424,7 +409,8 @@ impl KeyQueue {
         }
         if self.slots.front().is_some_and(|first| gate.is_skipped(&first.entry)) {
             // A full Redis can refuse the dead letters for long, so the reader must not wait for them.
-            self.leave_fresh_lane(ledger);
+            self.mark_waited();
+            self.move_to_window(ledger);
             // The skipper loads the messages itself.
             self.max_loaded = 1;
             if self.slots.is_empty() {
@@ -448,40 +434,32 @@ impl KeyQueue {
             self.wait_for(Wait::SuspectTurn);
             return NextStep::Nothing;
         }
-        let lane = self.lane();
-        if lane != Lane::Fresh {
-            self.leave_fresh_lane(ledger);
+        if self.is_busy() || self.slots.front().is_some_and(Slot::is_repeated) {
+            self.mark_waited();
         }
-        let Some(first_id) = self.slots.front().map(|slot| slot.entry.position) else {
-            self.wait_for(Wait::Payload);
-            return NextStep::Nothing;
+        if !self.is_fresh() {
+            self.move_to_window(ledger);
+        }
+        let lane = match (self.slots.front(), self.standing) {
+            (None, _) => {
+                self.wait_for(Wait::Payload);
+                return NextStep::Nothing;
+            }
+            (Some(first), _) if first.is_retry() => Lane::Retry,
+            (_, Standing::HasWaited) => Lane::Backlog,
+            (_, Standing::SharesTenantTurns) => Lane::Tenant,
+            (_, Standing::Fresh) => Lane::Fresh,
         };
-        if let Some(len) = self.awaited_batch_len(gate, ledger) {
-            self.wait_for(Wait::Batch(len));
-            return NextStep::Nothing;
-        }
         self.wait_for(Wait::Handler(lane));
-        NextStep::Join(lane, first_id)
+        NextStep::Join(lane)
     }
 
-    /// Returns for how many messages the key waits, if a part of its batch per key is parked.
-    fn awaited_batch_len(&self, gate: &Gate, ledger: &Ledger) -> Option<usize> {
-        ledger.key_batch?;
-        // Messages that arrive during the wait must not prolong it.
-        let len = match self.state.wait() {
-            Some(Wait::Batch(len)) => len,
-            _ => self.len(),
-        };
-        let is_partial =
-            self.slots.len() < len && self.parked_within(self.rest_of_batch(ledger)?, gate).next().is_some();
-        (is_partial && !mutant!(StartPartialBatch)).then_some(len)
-    }
-
-    /// Ends the wait for the rest of a batch, because there is no memory for it.
-    pub(super) fn accept_partial_batch(&mut self) {
-        if self.state.awaits_rest_of_batch() && !mutant!(AwaitBatchWithoutMemory) {
-            // The key now has all that it waits for, so `schedule` lets it join its lane.
-            self.wait_for(Wait::Batch(self.slots.len()));
+    /// Parks all of a batch per key if a part of it is parked, so that the key waits for one fetch with all of it.
+    pub(super) fn park_partial_batch(&mut self, ledger: &mut Ledger) {
+        let Some(next) = self.parked.front() else { return };
+        let is_partial = self.rest_of_batch(ledger).is_some_and(|mut room| room.take(next.size()));
+        if is_partial && !mutant!(StartPartialBatch) {
+            self.park_after(0, ledger);
         }
     }
 
@@ -489,23 +467,9 @@ impl KeyQueue {
         self.backlog_time >= BUSY_AFTER && !mutant!(NeverBusy)
     }
 
-    /// Returns the lane in which the first message has to wait for its turn.
-    fn lane(&self) -> Lane {
-        if self.slots.front().is_some_and(Slot::is_retry) {
-            Lane::Retry
-        } else if self.standing == Standing::SharesTenantTurns {
-            Lane::Tenant
-        } else if self.is_busy() || !self.is_fresh() {
-            Lane::Backlog
-        } else {
-            Lane::Fresh
-        }
-    }
-
     /// Moves the key's messages to the pool of its window, so that the reader goes on to other keys. Those
-    /// beyond the window are parked. None of them may be handed out.
-    fn leave_fresh_lane(&mut self, ledger: &mut Ledger) {
-        self.end_freshness();
+    /// beyond the window are parked, and so is an incomplete batch per key. None of them may be handed out.
+    fn move_to_window(&mut self, ledger: &mut Ledger) {
         let Some(first) = self.slots.front() else { return };
         let pool = self.pool();
         if first.pool == pool || !self.has_key {
@@ -525,6 +489,7 @@ impl KeyQueue {
             kept += 1;
         }
         self.park_after(kept, ledger);
+        self.park_partial_batch(ledger);
     }
 
     /// Returns where the key joins the fair queue of its lane.
@@ -533,7 +498,12 @@ impl KeyQueue {
         if self.slots.front().is_some_and(|slot| slot.stored_count == StoredCount::Started) {
             return Start::First;
         }
-        let cost = if mutant!(CountCalls) { Duration::from_millis(1) } else { self.last_call };
+        let cost = match self.standing {
+            // Without a cost, a tenant's healthy keys go in order of arrival.
+            Standing::SharesTenantTurns => Duration::ZERO,
+            _ if mutant!(CountCalls) => Duration::from_millis(1),
+            _ => self.last_call,
+        };
         Start::After { cost, work: self.waiting_work() }
     }
 
@@ -546,7 +516,7 @@ impl KeyQueue {
 
     /// Parks all messages of a key that has to wait for its time or at the gate.
     fn park_all(&mut self, ledger: &mut Ledger) {
-        self.end_freshness();
+        self.mark_waited();
         self.has_just_waited = true;
         self.max_loaded = 1;
         self.park_after(0, ledger);
@@ -564,7 +534,7 @@ impl KeyQueue {
 
     /// Parks the messages behind a long call. It may never return, so they must not keep their memory.
     pub(super) fn park_behind_call(&mut self, ledger: &mut Ledger) {
-        self.end_freshness();
+        self.mark_waited();
         self.max_loaded = self.taken.len();
         self.park_after(self.taken.len(), ledger);
         for slot in &mut self.slots {
@@ -655,6 +625,11 @@ impl KeyQueue {
                 self.park_all(ledger);
                 self.wait_for(Wait::Time(now.saturating_add(delay)));
             }
+            // Messages that have had an attempt may run one by one, and would be fetched again for each call.
+            None if self.slots.front().is_some_and(Slot::is_untried) => {
+                self.park_partial_batch(ledger);
+                self.unschedule();
+            }
             _ => self.unschedule(),
         }
     }
@@ -736,13 +711,15 @@ impl KeyQueue {
         gate: &'a Gate,
         ledger: &Ledger,
     ) -> impl Iterator<Item = &'a Parked> + Clone + use<'a> {
-        let room = match self.rest_of_batch(ledger) {
+        let mut room = match self.rest_of_batch(ledger) {
             Some(room) if self.state.is_due() => room,
             // A batch that was fetched during a call would be parked again if that call is long.
             Some(_) => Room::for_messages(0),
             None => Room::for_messages(self.refill_len(ledger)),
         };
-        self.parked_within(room, gate)
+        self.parked
+            .iter()
+            .take_while(move |parked| room.take(parked.size()) && parked.admission(gate) == Admission::Start)
     }
 
     /// Returns how many messages should be fetched now, unless batches are per key.
@@ -753,17 +730,6 @@ impl KeyQueue {
         let is_half_free = free * 2 >= self.max_loaded.min(ledger.window_limit(self.pool(), size));
         let is_due = is_half_free && !self.state.is_blocked();
         if is_due { free } else { 0 }
-    }
-
-    /// Returns the first parked messages, as far as they fit into `room` and may start.
-    fn parked_within<'a>(
-        &'a self,
-        mut room: Room,
-        gate: &'a Gate,
-    ) -> impl Iterator<Item = &'a Parked> + Clone + use<'a> {
-        self.parked
-            .iter()
-            .take_while(move |parked| room.take(parked.size()) && parked.admission(gate) == Admission::Start)
     }
 
     /// Takes a fetched message into `pool`, unless the key has had to wait or has changed pools since.

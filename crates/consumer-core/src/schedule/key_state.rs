@@ -45,8 +45,6 @@ pub(super) enum Wait {
     SuspectTurn,
     /// Its first message in memory.
     Payload,
-    /// The rest of its batch per key in memory, up to this many messages in all.
-    Batch(usize),
     /// A free handler, for which it waits in this lane.
     Handler(Lane),
 }
@@ -68,9 +66,7 @@ impl KeyState {
             (LastAttempt::Declined, _) | (LastAttempt::Inconclusive, Wait::Time(_) | Wait::SuspectTurn) => {
                 KeyState::Delayed(wait)
             }
-            (LastAttempt::Inconclusive, Wait::Payload | Wait::Batch(_) | Wait::Handler(_)) => {
-                KeyState::Queued(wait)
-            }
+            (LastAttempt::Inconclusive, Wait::Payload | Wait::Handler(_)) => KeyState::Queued(wait),
         }
     }
 
@@ -87,7 +83,7 @@ impl KeyState {
     pub(super) fn lane(self) -> Option<Lane> {
         match self.wait()? {
             Wait::Handler(lane) => Some(lane),
-            Wait::Time(_) | Wait::SuspectTurn | Wait::Payload | Wait::Batch(_) => None,
+            Wait::Time(_) | Wait::SuspectTurn | Wait::Payload => None,
         }
     }
 
@@ -98,12 +94,7 @@ impl KeyState {
 
     /// Returns whether the key waits for parked messages, after which it chooses its lane.
     pub(super) fn awaits_fetch(self) -> bool {
-        matches!(self.wait(), Some(Wait::Payload | Wait::Batch(_)))
-    }
-
-    /// Returns whether the key has a part of its batch in memory, and waits for the rest.
-    pub(super) fn awaits_rest_of_batch(self) -> bool {
-        matches!(self.wait(), Some(Wait::Batch(_)))
+        self.wait() == Some(Wait::Payload)
     }
 
     /// Returns whether the key needs only its messages in memory and a handler.

@@ -14,9 +14,9 @@ const MAX_FRESH_DEBT: Duration = Duration::from_secs(1);
 pub(super) enum Lane {
     /// All keys that are in none of the other lanes.
     Fresh,
-    /// Keys that have had to wait beside another key of their tenant.
+    /// Keys that would be fresh, but have had to wait beside another key of their tenant.
     Tenant,
-    /// Keys that are busy, or are catching up after a wait.
+    /// Keys that are busy or were declined, or are catching up after a wait.
     Backlog,
     /// Keys whose next message has failed, or was in a batch that was not handled.
     Retry,

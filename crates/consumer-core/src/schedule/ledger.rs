@@ -118,7 +118,7 @@ impl Ledger {
 
     /// Returns the bytes for the windows of one pool. Retries get half, which they lend while there are none.
     ///
-    /// While the other pools need that memory, the tenants' lane takes half of the reader's instead.
+    /// While the other pools need that memory, the tenants' pool takes half of the reader's instead.
     pub(super) fn share_of(&self, pool: Pool) -> usize {
         let is_used = |pool: Pool| self.pools[pool].windows > 0 || self.pools[pool].messages > 0;
         let gets_half =

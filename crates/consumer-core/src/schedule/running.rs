@@ -132,11 +132,6 @@ impl RunningBatches {
         self.retries < limit || mutant!(RetriesTakeAllHandlers)
     }
 
-    /// Returns whether any tenant has a running call.
-    pub(super) fn has_tenants(&self) -> bool {
-        !self.by_tenant.is_empty()
-    }
-
     /// Returns whether another call of `tenant` may start. Its slow calls must not take every handler.
     pub(super) fn has_room_for_tenant(&self, tenant: Option<TenantId>) -> bool {
         // An observed number could never grow if all keys belonged to a tenant that is kept below it.

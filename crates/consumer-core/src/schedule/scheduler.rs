@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::batch::{Batch, SLOW_CALL};
 use super::buffer::{FetchPlan, LaneChange, QueueId};
-use super::fair_queue::{FairQueue, QueueOrder};
+use super::fair_queue::QueueOrder;
 use super::key_queue::Settlement;
 use super::lane::{BacklogShares, Debts, Lane, PerLane};
 use super::ledger::Room;
@@ -94,9 +94,8 @@ pub(crate) struct Scheduler {
     charged_bytes: usize,
     /// The shards that have a ready key in [`Lane::Fresh`].
     rotation: Rotation<ShardId>,
-    pub(super) tenant_lane: TenantQueue<KeyId>,
-    pub(super) backlog_lane: FairQueue<KeyId>,
-    pub(super) retry_lane: TenantQueue<KeyId>,
+    /// The ready keys of the other lanes.
+    pub(super) lanes: PerLane<TenantQueue<KeyId>>,
     debts: Debts,
     backlog_shares: BacklogShares,
     /// The length of each lane's last call.
@@ -120,9 +119,7 @@ impl Scheduler {
             parked_weight: 0,
             charged_bytes: 0,
             rotation: Rotation::default(),
-            tenant_lane: TenantQueue::new(),
-            backlog_lane: FairQueue::default(),
-            retry_lane: TenantQueue::new(),
+            lanes: PerLane::default(),
             debts: Debts::default(),
             backlog_shares: BacklogShares::default(),
             last_call_of: PerLane::default(),
@@ -216,26 +213,11 @@ impl Scheduler {
         self.parked_weight += buffer.ledger.parked_weight();
         self.charged_bytes += buffer.ledger.charged_bytes();
 
-        for change in buffer.lane_changes.drain(..) {
-            match change {
-                LaneChange::Join(lane, queue, place, start) => {
-                    let key = KeyId { shard: id, queue };
-                    match lane {
-                        Lane::Fresh => {}
-                        Lane::Tenant => self.tenant_lane.push(key, place, start),
-                        Lane::Backlog => self.backlog_lane.push(key, start),
-                        Lane::Retry => self.retry_lane.push(key, place, start),
-                    }
-                }
-                LaneChange::Leave(lane, queue) => {
-                    let key = KeyId { shard: id, queue };
-                    match lane {
-                        Lane::Fresh => {}
-                        Lane::Tenant => self.tenant_lane.remove(key),
-                        Lane::Backlog => self.backlog_lane.remove(key),
-                        Lane::Retry => self.retry_lane.remove(key),
-                    }
-                }
+        for LaneChange { lane, tenant, queue, joins_at } in buffer.lane_changes.drain(..) {
+            let key = KeyId { shard: id, queue };
+            match joins_at {
+                Some(start) => self.lanes[lane].push(tenant, key, start),
+                None => self.lanes[lane].remove(tenant, key),
             }
         }
         let has_fresh_key = buffer.next_fresh().is_some();
@@ -276,7 +258,7 @@ impl Scheduler {
         self.bytes() - self.charged_bytes < self.settings.max_buffer_bytes
     }
 
-    /// Selects up to `max` of a shard's parked messages to fetch. Pass the result to [`Shard::finish_fetch`].
+    /// Selects about `max` of a shard's parked messages to fetch. Pass the result to [`Shard::finish_fetch`].
     pub(crate) fn plan_fetch(&mut self, id: ShardId, max: usize) -> FetchPlan {
         // Adding up the shards' bytes is worthwhile only for a retry.
         let has_room = self.shard(id).buffer.needs_fetch_into(Pool::Retry) && self.has_room_for_large_retry();
@@ -328,18 +310,19 @@ impl Scheduler {
         self.has_work_in(Lane::Fresh) || self.has_work_in(Lane::Tenant) || self.has_work_in(Lane::Backlog)
     }
 
-    /// Returns whether the keys of [`Lane::Tenant`] all wait because their tenants run too many calls.
+    /// Returns whether the keys of a lane other than [`Lane::Retry`] all wait because their tenants run too many
+    /// calls.
     pub(crate) fn keeps_handlers_from_tenants(&self) -> bool {
-        !self.tenant_lane.is_empty() && !self.has_work_in(Lane::Tenant)
+        let is_kept_waiting = |lane| !self.lanes[lane].is_empty() && !self.has_work_in(lane);
+        is_kept_waiting(Lane::Tenant) || is_kept_waiting(Lane::Backlog)
     }
 
     fn has_work_in(&self, lane: Lane) -> bool {
         let may_start = |tenant| self.calls.has_room_for_tenant(tenant);
         match lane {
             Lane::Fresh => !self.rotation.is_empty(),
-            Lane::Tenant => self.tenant_lane.has_key(may_start),
-            Lane::Backlog => !self.backlog_lane.is_empty(),
-            Lane::Retry => self.retry_lane.has_key(may_start) && self.calls.has_room_for_retry(),
+            Lane::Retry if !self.calls.has_room_for_retry() => false,
+            _ => self.lanes[lane].next_key(QueueOrder::Fair, may_start).is_some(),
         }
     }
 
@@ -391,7 +374,7 @@ impl Scheduler {
 
     /// A tenant that makes its batch fail would send the others to the end of the waiting retries.
     fn may_mix_tenants(&self) -> bool {
-        self.retry_lane.is_empty()
+        self.lanes[Lane::Retry].is_empty()
     }
 
     /// Stops counting the calls that have reached `handler_timeout`.
@@ -455,35 +438,23 @@ impl Scheduler {
         while !batch.is_full()
             && let Some(key) = self.next_key(batch, lane, order, now)
         {
-            if self.is_tenant_at_limit(key) {
+            let tenant = self.shard(key.shard).buffer.tenant_of(key.queue);
+            // The other lanes offer no key of a tenant that is at its limit.
+            if lane == Lane::Fresh && !self.calls.has_room_for_tenant(tenant) {
                 self.update(key.shard, |shard| shard.buffer.move_to_tenant_lane(key.queue));
                 continue;
             }
-            let former_len = batch.len;
-            let former_time = batch.expected_time;
             let hand_out = |slot, is_first| hand_out(Taken { key, slot, is_first });
             if !self.update(key.shard, |shard| shard.take(key.queue, batch, now, hand_out)) {
                 return;
             }
-            let messages = batch.len - former_len;
-            let expected_time = batch.expected_time - former_time;
-            match lane {
-                Lane::Fresh => {}
-                Lane::Tenant => self.tenant_lane.start(key, messages, expected_time),
-                Lane::Backlog => self.backlog_lane.start(key, order),
-                Lane::Retry => self.retry_lane.start(key, messages, expected_time),
+            if lane != Lane::Fresh {
+                self.lanes[lane].start(tenant, key, order);
             }
             if self.settings.key_batch_size.is_some() && !mutant!(MixKeys) {
                 batch.close();
             }
         }
-    }
-
-    /// Returns whether a key may not start because of its tenant's other calls. Only the lanes that know no
-    /// tenants offer such a key.
-    fn is_tenant_at_limit(&self, key: KeyId) -> bool {
-        self.calls.has_tenants()
-            && !self.calls.has_room_for_tenant(self.shard(key.shard).buffer.tenant_of(key.queue))
     }
 
     fn next_key(&mut self, batch: &Batch, lane: Lane, order: QueueOrder, now: Duration) -> Option<KeyId> {
@@ -495,11 +466,9 @@ impl Scheduler {
                 Some(KeyId { shard, queue })
             }
             Lane::Tenant if batch.len > 0 && !self.may_mix_tenants() => {
-                self.tenant_lane.next_key_of(batch.tenant)
+                self.lanes[lane].next_key_of(batch.tenant, order)
             }
-            Lane::Tenant => self.tenant_lane.next_key(may_start),
-            Lane::Backlog => self.backlog_lane.keys(order).next(),
-            Lane::Retry => self.retry_lane.next_key(may_start),
+            _ => self.lanes[lane].next_key(order, may_start),
         }
     }
 
@@ -523,16 +492,14 @@ impl Scheduler {
     ) {
         let Taken { key, slot, .. } = taken;
         let handler_time = call.time_per_message(now).min(self.settings.handler_timeout);
+        // A call of `Fresh` can have keys of `Tenant`, and shows how long the tenant's keys there will take.
+        let lane = if call.lane == Lane::Fresh { Lane::Tenant } else { call.lane };
+        self.lanes[lane].note_message_time(slot.tenant, handler_time);
         let settlement = Settlement { slot, disposition, handler_time };
         self.update(key.shard, |shard| {
             shard.settle(key.queue, settlement, now);
             shard.expect_more(call.lane, now);
         });
-        match call.lane {
-            Lane::Fresh | Lane::Tenant => self.tenant_lane.settle(key, handler_time),
-            Lane::Backlog => {}
-            Lane::Retry => self.retry_lane.settle(key, handler_time),
-        }
         if let Some(call) = self.calls.settle_message(call) {
             self.end_call(&call, now);
         }

@@ -285,9 +285,7 @@ impl Shard {
     pub(super) fn expect_more(&mut self, lane: Lane, now: Duration) {
         let is_expected = match lane {
             Lane::Fresh => self.buffer.has_unread(),
-            Lane::Tenant => {
-                self.buffer.needs_fetch_into(Pool::Tenant) || self.buffer.needs_fetch_into(Pool::Backlog)
-            }
+            Lane::Tenant => self.buffer.needs_fetch_into(Pool::Tenant),
             Lane::Backlog => self.buffer.needs_fetch_into(Pool::Backlog),
             Lane::Retry => false,
         };

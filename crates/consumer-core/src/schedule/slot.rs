@@ -31,7 +31,7 @@ pub(crate) struct Slot {
     pub(crate) must_park: bool,
     pub(crate) stored_count: StoredCount,
     pub(crate) failure: Option<Arc<Failure>>,
-    /// Whether the handler declined the last attempt.
+    /// Whether the handler declined the last attempt, or the former owner has listed the message as delayed.
     pub(crate) is_declined: bool,
     pub(crate) isolation: Isolation,
     pub(super) pool: Pool,
@@ -133,7 +133,7 @@ pub(super) enum Pool {
     Backlog,
     /// The same for the keys that wait for a retry. There can be thousands, and their turns are far apart.
     Retry,
-    /// The same for the keys in the tenants' lane, so that a flood takes no memory from other busy keys.
+    /// The same for the keys of tenants, unless they are busy. A flood thus takes no memory from busy keys.
     Tenant,
     /// The messages of long calls. Nothing waits for their bytes to become free.
     LongCall,
@@ -292,8 +292,7 @@ impl Slot {
 impl Parked {
     /// Keeps what the consumer must know of a message without its payload.
     pub(super) fn new(slot: &Slot) -> Self {
-        let has_history = slot.attempts.count > 0 || slot.is_repeated();
-        let history = has_history.then(|| History {
+        let history = (!slot.is_untried()).then(|| History {
             attempts: slot.attempts,
             failure: slot.failure.as_ref().map(shorten),
             is_declined: slot.is_declined,
@@ -335,6 +334,11 @@ impl Parked {
     /// See [`Slot::batch_limit`].
     pub(super) fn batch_limit(&self) -> Option<usize> {
         self.history.as_ref()?.isolation.batch_limit()
+    }
+
+    /// See [`Slot::is_untried`].
+    pub(super) fn is_untried(&self) -> bool {
+        self.history.is_none()
     }
 
     /// See [`Slot::is_repeated`].

@@ -28,7 +28,7 @@ const LINGER: Duration = Duration::from_millis(10);
 pub(super) struct Fetcher {
     state: State,
     backoff: Backoff,
-    /// The size of a fetch. It is halved after a lost reply, which may have been too large to arrive
+    /// The usual size of a fetch. It is halved after a lost reply, which may have been too large to arrive
     /// within the timeout.
     max_messages: usize,
 }
@@ -140,7 +140,7 @@ impl Fetcher {
         if let State::Claiming(_, plan) = &self.state
             && failure.may_have_run()
         {
-            self.max_messages = plan.messages.len().div_ceil(2);
+            self.max_messages = plan.messages.len().min(self.max_messages).div_ceil(2);
         }
         self.abort(context);
         context.report_failure(Work::Fetch, failure, self.backoff.retries() > 0);

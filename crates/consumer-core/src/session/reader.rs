@@ -614,9 +614,7 @@ impl Reader {
             if slot.attempts.is_prime_suspect() {
                 context.note_failure(&slot.entry, true);
             }
-            // Finding the row hashes the key, which most claimed messages do not need.
-            let row =
-                (slot.attempts.count > 0).then(|| context.session.key_list.row_of(&slot.entry)).flatten();
+            let row = context.session.key_list.row_of(&slot.entry);
             if let Some(notice) = rules.inherit_attempts(slot, row) {
                 context.report(notice);
             }

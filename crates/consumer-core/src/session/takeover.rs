@@ -1,7 +1,6 @@
 //! The steps that precede a session's first claim and its first read.
 
 use rsc_protocol::key_list::Coverage;
-use rsc_protocol::pending::KeyState;
 
 use super::context::Context;
 use super::retained::RetainedWatch;
@@ -57,9 +56,7 @@ impl Takeover {
                 Ok(Some(Takeover::ReadingKeyList))
             }
             (Takeover::ReadingKeyList, Ok(Reply::KeyList(pages))) => {
-                let rows = pages.values().flat_map(|page| &page.keys);
-                // A delay is not stored, so all postponed keys are ready at once.
-                let busy = rows.filter(|row| row.waiting > 1 || row.state == KeyState::Delayed);
+                let busy = pages.values().flat_map(|page| &page.keys).filter(|row| row.waiting > 1);
                 context.update_shard(|shard| shard.buffer.inherit_backlogs(busy.filter_map(|row| row.hash)));
                 context.session.key_list.load(pages);
                 context.session.stored_report.clear();

@@ -120,6 +120,10 @@ impl Rules {
             let error = row.and_then(|row| row.error.as_deref()).unwrap_or(EARLIER_ERROR).into();
             slot.failure = Some(Arc::new(Failure { error, is_final: false, failing_time }));
             slot.isolation = Isolation::BatchOf(1);
+        } else {
+            // Its delay is not stored, so it is ready at once. It stays out of the healthy keys' lane, and keeps
+            // its row for the next owner.
+            slot.is_declined = row.is_some_and(|row| row.state == KeyState::Delayed);
         }
         slot.is_final()
             .then(|| failure_notice(slot, Consequence::DeadLetter { deliveries: slot.attempts.count }))

@@ -116,11 +116,6 @@ fn check_queue(buffer: &Buffer, queue: &KeyQueue) {
     let is_consistent = match queue.state().wait() {
         Some(Wait::Time(_) | Wait::SuspectTurn) => is_parked,
         Some(Wait::Payload) => may_start && is_parked && queue.records.fetch_list == Some(queue.pool()),
-        Some(Wait::Batch(len)) => {
-            may_start
-                && (1..len).contains(&queue.slots().len())
-                && queue.records.fetch_list == Some(queue.pool())
-        }
         Some(Wait::Handler(_)) => may_start && !queue.slots().is_empty(),
         None if queue.state().is_held() => !may_start && is_parked,
         None if queue.state() == KeyState::Skipping => may_start && !queue.slots().is_empty(),

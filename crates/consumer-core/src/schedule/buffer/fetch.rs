@@ -27,14 +27,8 @@ pub(super) struct FetchLists {
 impl FetchLists {
     pub(super) fn push(&mut self, queue_id: QueueId, queue: &mut KeyQueue, pool: Pool, work: Duration) {
         queue.records.fetch_list = Some(pool);
-        let start = if queue.state().awaits_rest_of_batch() {
-            // The others may be waiting for the memory that the first part of its batch uses.
-            Start::First
-        } else {
-            // Without a cost, the fair order is the one in which the queues have asked.
-            Start::After { cost: Duration::ZERO, work }
-        };
-        self.queues[pool].push(queue_id, start);
+        // Without a cost, the fair order is the one in which the queues have asked.
+        self.queues[pool].push(queue_id, Start::After { cost: Duration::ZERO, work });
     }
 
     pub(super) fn remove(&mut self, queue_id: QueueId, queue: &mut KeyQueue) {
@@ -54,8 +48,6 @@ pub(crate) struct FetchPlan {
     pub(in crate::schedule) pool: Pool,
     /// The queues of the pool's list that the plan has dealt with.
     queues: Vec<QueueId>,
-    /// Those of them that want more messages than fit into memory.
-    cut_short: Vec<QueueId>,
     /// Whether the next queue's first message, or its batch per key, does not fit into memory.
     lacks_memory: bool,
 }
@@ -89,7 +81,8 @@ impl Buffer {
         !self.to_fetch.queues[pool].is_empty()
     }
 
-    /// Selects up to `max` parked messages whose turn has come and that fit into memory.
+    /// Selects the parked messages whose turn has come and that fit into memory. It exceeds `max` only to complete a
+    /// batch per key.
     ///
     /// Their queues stay listed, so a fetch that fails or is cancelled is planned again. `has_room_for_large_retry`
     /// allows a retry that exceeds its pool.
@@ -136,11 +129,12 @@ impl Buffer {
                     plan.lacks_memory = true;
                     return plan;
                 }
-                for (index, parked) in wanted.take(max - plan.messages.len()).enumerate() {
+                // `max` is reduced after a reply was lost, which a whole batch may have made too large.
+                let at_least = if max < self.ledger.max_window { 0 } else { needed };
+                for (index, parked) in wanted.take(at_least.max(max - plan.messages.len())).enumerate() {
                     let fits = self.fits_fetched(queue, pool, plan.bytes + parked.size());
                     let may_fetch = fits || (goes_alone && index < needed);
                     if !may_fetch {
-                        plan.cut_short.push(queue_id);
                         break;
                     }
                     plan.has_large_retry |= !fits && pool == Pool::Retry;
@@ -165,6 +159,7 @@ impl Buffer {
     fn fits_fetched(&self, queue: &KeyQueue, pool: Pool, bytes: usize) -> bool {
         let ledger = &self.ledger;
         let fits_pool = ledger.pools[pool].bytes + bytes <= ledger.share_of(pool);
+        // The reader waits for a fresh key, which must therefore not wait for the windows of slow keys.
         let may_use_read_ahead = queue.is_fresh() && pool == Pool::Backlog;
         ledger.charged_bytes() + bytes <= ledger.share && (fits_pool || may_use_read_ahead)
     }
@@ -199,11 +194,6 @@ impl Buffer {
 
     /// Takes the queues of `plan` off their list. Those that still need messages join it again.
     fn unlist(&mut self, plan: &FetchPlan) {
-        for queue_id in &plan.cut_short {
-            if let Some(queue) = self.queues.get_mut(queue_id) {
-                queue.accept_partial_batch();
-            }
-        }
         for queue_id in &plan.queues {
             if let Some(queue) = self.queues.get_mut(queue_id) {
                 self.to_fetch.remove(*queue_id, queue);

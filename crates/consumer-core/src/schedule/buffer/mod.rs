@@ -48,7 +48,6 @@ use super::lane::Lane;
 use super::ledger::{Ledger, Room};
 use super::retained_call::RetainedCall;
 use super::slot::{Failure, Parked, Pool, Slot};
-use super::tenant_queue::Place;
 use crate::model::ids::TenantId;
 use crate::model::retry::Attempts;
 use crate::model::watermarks::{Admission, Watermarks};
@@ -63,9 +62,12 @@ pub(crate) type QueueId = Option<u64>;
 
 /// A change to one of the lanes that all shards share. Only [`Lane::Fresh`] is kept in the buffer.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum LaneChange {
-    Join(Lane, QueueId, Place, Start),
-    Leave(Lane, QueueId),
+pub(super) struct LaneChange {
+    pub(super) lane: Lane,
+    pub(super) tenant: Option<TenantId>,
+    pub(super) queue: QueueId,
+    /// `None` if the queue leaves the lane.
+    pub(super) joins_at: Option<Start>,
 }
 
 /// A message that has not entered its queue yet.
@@ -86,6 +88,8 @@ struct Timer {
 /// The list of the buffer in which a queue belongs because of its state, and its place there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Listing {
+    /// That list stays empty while the buffer is paused.
+    Fresh(EntryId),
     Timers(Timer),
     Suspects(EntryId),
     Skipping(EntryId),
@@ -100,6 +104,7 @@ impl Listing {
             (_, Some(Wait::Time(due))) => {
                 Some(Listing::Timers(Timer { due, first_id: queue.first_id()?, queue_id }))
             }
+            (_, Some(Wait::Handler(Lane::Fresh))) => Some(Listing::Fresh(queue.first_id()?)),
             (_, Some(Wait::SuspectTurn)) => Some(Listing::Suspects(queue.first_id()?)),
             _ => None,
         }
@@ -151,8 +156,7 @@ pub(crate) struct Buffer {
     /// The [backlog times](KeyQueue::backlog_time) of the queues that ran empty while there were unread
     /// messages. With more keys than a read has messages, no key would otherwise ever be found busy.
     remembered: HashMap<QueueId, Duration>,
-    /// The [hashes](key_hash) of the keys that were busy or postponed in the former owner, until a message of
-    /// each arrives.
+    /// The [hashes](key_hash) of the keys that were busy in the former owner, until a message of each arrives.
     inherited_backlogs: HashSet<u32>,
     gate: Gate,
     /// False if no queue waits at the gate for an overdue call.
@@ -338,7 +342,6 @@ impl Buffer {
         // Take the queue out of the counts. It is counted again below, in its new state.
         self.ledger.remove_queue(queue.records.counts);
         let former_listing = Listing::of(queue_id, queue);
-        let was_awaiting_rest = queue.state().awaits_rest_of_batch();
         if !std::mem::replace(&mut queue.records.is_changed, true) {
             self.changed.push(queue_id);
         }
@@ -359,21 +362,22 @@ impl Buffer {
                 self.change_listing(queue_id, former_listing, None);
                 return result;
             }
-            NextStep::Join(..) if self.is_paused => {}
-            NextStep::Join(Lane::Fresh, first_id) => {
-                self.fresh.insert((first_id, queue_id));
-            }
-            NextStep::Join(lane, _) => {
-                let join = LaneChange::Join(lane, queue_id, queue.place_in(lane), queue.start_in_lane());
-                self.lane_changes.push(join);
+            NextStep::Join(lane) if lane == Lane::Fresh || self.is_paused => {}
+            NextStep::Join(lane) => {
+                let joins_at = Some(queue.start_in_lane());
+                self.lane_changes.push(LaneChange {
+                    lane,
+                    tenant: queue.tenant(),
+                    queue: queue_id,
+                    joins_at,
+                });
             }
         }
         self.may_have_overdue |= queue.state() == KeyState::Held(HeldBy::OverdueCall);
         let counts = queue.counts();
         queue.records.counts = counts;
         self.ledger.add_queue(counts);
-        let changes_place = queue.state().awaits_rest_of_batch() != was_awaiting_rest;
-        if queue.records.fetch_list != counts.window_pool || changes_place {
+        if queue.records.fetch_list != counts.window_pool {
             self.to_fetch.remove(queue_id, queue);
         }
         if let Some(pool) = counts.window_pool
@@ -393,6 +397,7 @@ impl Buffer {
             return;
         }
         match former {
+            Some(Listing::Fresh(first_id)) => self.fresh.remove(&(first_id, queue_id)),
             Some(Listing::Timers(timer)) => self.timers.remove(&timer),
             Some(Listing::Suspects(first_id)) => self.suspects.remove(&(first_id, queue_id)),
             Some(Listing::Skipping(first_id)) => self.skipping.remove(&(first_id, queue_id)),
@@ -400,6 +405,7 @@ impl Buffer {
             None => false,
         };
         match new {
+            Some(Listing::Fresh(first_id)) => !self.is_paused && self.fresh.insert((first_id, queue_id)),
             Some(Listing::Timers(timer)) => self.timers.insert(timer),
             Some(Listing::Suspects(first_id)) => self.suspects.insert((first_id, queue_id)),
             Some(Listing::Skipping(first_id)) => self.skipping.insert((first_id, queue_id)),
@@ -442,12 +448,18 @@ impl Buffer {
     /// Takes a queue out of its lane, if it is ready. The caller must update or remove it.
     fn withdraw(&mut self, queue_id: QueueId) {
         let Some(queue) = self.queues.get_mut(&queue_id) else { return };
-        match (queue.state().lane(), queue.first_id()) {
-            (Some(Lane::Fresh), Some(first_id)) => drop(self.fresh.remove(&(first_id, queue_id))),
-            (Some(lane), _) => self.lane_changes.push(LaneChange::Leave(lane, queue_id)),
-            (None, _) => return,
+        let Some(lane) = queue.state().lane() else { return };
+        if lane != Lane::Fresh {
+            self.lane_changes.push(LaneChange {
+                lane,
+                tenant: queue.tenant(),
+                queue: queue_id,
+                joins_at: None,
+            });
         }
+        let former_listing = Listing::of(queue_id, queue);
         queue.unschedule();
+        self.change_listing(queue_id, former_listing, None);
     }
 
     pub(crate) fn is_paused(&self) -> bool {
@@ -470,7 +482,7 @@ impl Buffer {
     fn reschedule_ready(&mut self) {
         for queue_id in self.select(|queue| queue.state().lane().is_some()) {
             self.withdraw(queue_id);
-            self.reschedule(queue_id);
+            self.update_queue(queue_id, |queue, _, ledger| queue.park_partial_batch(ledger));
         }
         self.admit();
     }
@@ -575,15 +587,13 @@ impl Buffer {
         hand_out: impl FnMut(Slot),
     ) -> bool {
         let Some(queue) = self.queues.get_mut(&queue_id) else { return false };
-        let was_fresh = queue.state().lane() == Some(Lane::Fresh);
+        let former_listing = Listing::of(queue_id, queue);
         if !queue.take(batch, now, &self.gate, hand_out) {
             return false;
         }
-        self.in_call.insert(queue_id);
-        if was_fresh && let Some(first_id) = queue.first_id() {
-            self.fresh.remove(&(first_id, queue_id));
-        }
-        if !queue.parked().is_empty() || queue.tenant().is_some() {
+        let may_need_fetch = !queue.parked().is_empty() || queue.tenant().is_some();
+        self.change_listing(queue_id, former_listing, Some(Listing::InCall));
+        if may_need_fetch {
             // The tenant's next key is fetched during this call. So is the key's next batch, unless batches
             // are per key.
             self.reschedule(queue_id);
@@ -824,10 +834,10 @@ impl Arrival {
         }
     }
 
-    fn attempts(&self) -> Attempts {
+    fn is_untried(&self) -> bool {
         match self {
-            Arrival::Loaded(slot) => slot.attempts,
-            Arrival::Parked(parked) => parked.attempts(),
+            Arrival::Loaded(slot) => slot.is_untried(),
+            Arrival::Parked(parked) => parked.is_untried(),
         }
     }
 

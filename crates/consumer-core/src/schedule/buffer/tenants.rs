@@ -150,7 +150,7 @@ impl Tenants {
 
 impl Buffer {
     pub(in crate::schedule) fn tenant_of(&self, queue_id: QueueId) -> Option<TenantId> {
-        self.queues.get(&queue_id)?.tenant()
+        self.tenants.separator.as_ref().and_then(|_| self.queues.get(&queue_id)?.tenant())
     }
 
     /// Has a ready key wait for its tenant's turn.
@@ -199,8 +199,7 @@ impl Buffer {
             !tenant.deferred_keys.is_empty() || !self.tenants.has_room(tenant, &self.ledger)
         });
         // A key that has had an attempt or is held needs its queue, so that it is retried and reported.
-        let is_healthy =
-            || arrival.attempts().count == 0 && arrival.admission(&self.gate) == Admission::Start;
+        let is_healthy = || arrival.is_untried() && arrival.admission(&self.gate) == Admission::Start;
         is_shortlist_full && !self.queues.contains_key(&queue_id) && is_healthy()
     }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::measure::{is_healthy, light_traffic, world};
 use super::workload::{Key, Message, Setup, millis, seconds};
 use super::world::World;
-use crate::model::retry::Attempts;
+use crate::model::retry::{Attempts, RetryPolicy};
 use crate::model::settings::BatchLimits;
 
 fn per_key(messages: usize) -> Setup {
@@ -47,7 +47,7 @@ fn messages_of_keys_that_wait_for_a_handler_come_together() {
 }
 
 #[test]
-pub(super) fn batch_may_need_several_fetches() {
+fn batch_may_be_longer_than_a_fetch() {
     let mut world = world(per_key(500), conversation(0, seconds(6), 800));
     world.run_to_end();
     assert_eq!(sizes_of(&world, 0), [1, 500, 300]);
@@ -70,13 +70,24 @@ fn batch_ends_at_a_handlers_part_of_the_memory() {
 }
 
 #[test]
-pub(super) fn batch_does_not_wait_for_the_memory_of_a_long_call() {
+fn batch_does_not_wait_for_the_memory_of_a_long_call() {
     let setup = Setup { shards: 1, share: 400_000, read_ahead: 3, ..per_key(100) };
     let large = Message { size: 399_000, published_at: seconds(2), ..Message::new(1, seconds(300)) };
     let mut world = world(setup, conversation(0, seconds(6), 4).chain([large]));
     world.run_until(seconds(20));
-    // Only one fetch may exceed the share.
-    assert_eq!(sizes_of(&world, 0), [1, 3, 1]);
+    assert_eq!(sizes_of(&world, 0), [1, 4]);
+}
+
+/// The second message is in memory when the first call ends, and the later ones have not fitted into the share.
+#[test]
+pub(super) fn batch_that_is_partly_parked_starts_whole() {
+    let message = |published_at, size| Message { published_at, size, ..Message::new(0, millis(300)) };
+    let other = Message { size: 390_000, published_at: millis(50), ..Message::new(1, millis(200)) };
+    let later = [500, 20_000, 20_000].map(|size| message(millis(100), size));
+    let setup = Setup { shards: 1, share: 400_000, concurrency: 2, ..per_key(100) };
+    let mut world = world(setup, [message(Duration::ZERO, 500), other].into_iter().chain(later));
+    world.run_to_end();
+    assert_eq!(sizes_of(&world, 0), [1, 3]);
 }
 
 #[test]
@@ -88,18 +99,14 @@ fn keys_take_turns_with_whole_batches_if_memory_is_short() {
     assert!(in_whole_batches > 24_000, "{in_whole_batches}");
 }
 
-/// Each batch needs four fetches, and the memory has room for three batches.
 #[test]
-fn parts_of_batches_do_not_use_up_the_memory() {
-    let setup = Setup { shards: 1, share: 128_000, read_ahead: 10, concurrency: 3, ..per_key(40) };
-    let first = (0..20).map(|key| Message {
-        inherited: Attempts { count: 1, interrupted: 1, retry_at: seconds(2), ..Attempts::default() },
-        ..Message::new(key, seconds(1))
-    });
-    let later = (0..20).flat_map(|key| repeat_n(Message::new(key, seconds(1)), 39));
-    let mut world = world(setup, first.chain(later));
+fn dead_letters_do_not_fetch_their_keys_batch_again() {
+    let failing = Message { fails_until: Duration::MAX, ..Message::new(0, millis(1)) };
+    let retries = RetryPolicy { max_deliveries: Some(1), ..Setup::default().retries };
+    let mut world = world(Setup { retries, ..per_key(100) }, repeat_n(failing, 1_000));
     world.run_to_end();
-    assert!(world.now < seconds(30), "{:?}", world.now);
+    let fetched: usize = world.fetches.iter().sum();
+    assert!(fetched < 5_000, "{fetched}");
 }
 
 #[test]

@@ -32,7 +32,7 @@ fn random_schedules_catch_broken_rules() {
 
 #[test]
 fn scenarios_catch_unfair_turns() {
-    let scenarios: [(Mutant, fn()); 22] = [
+    let scenarios: [(Mutant, fn()); 21] = [
         (Mutant::CountCalls, isolation::key_that_fails_once_catches_up_beside_keys_that_time_out),
         (Mutant::RetriesTakeAllHandlers, isolation::keys_that_time_out_leave_handlers_for_the_others),
         (Mutant::MixRetries, isolation::retry_shares_no_batch_with_keys_that_time_out),
@@ -55,8 +55,7 @@ fn scenarios_catch_unfair_turns() {
         (Mutant::FreshFirst, fairness::retry_does_not_wait_for_a_backlog),
         (Mutant::TenantTakesAllHandlers, slow_tenants::one_or_two_slow_tenants_delay_no_other),
         (Mutant::TenantsShareCalls, tenants::slow_calls_win_a_flood_no_more_handlers),
-        (Mutant::StartPartialBatch, key_batches::batch_may_need_several_fetches),
-        (Mutant::AwaitBatchWithoutMemory, key_batches::batch_does_not_wait_for_the_memory_of_a_long_call),
+        (Mutant::StartPartialBatch, key_batches::batch_that_is_partly_parked_starts_whole),
         (Mutant::KeepBatchesSmall, fairness::batches_recover_from_an_outage),
     ];
     for (mutant, scenario) in scenarios {

@@ -176,8 +176,6 @@ impl World {
         }
         self.scheduler.update(tasks.id, |shard| shard.buffer.take_miscounted());
         let plan = self.scheduler.plan_fetch(tasks.id, self.setup.read_ahead);
-        // A key becomes ready if the rest of its batch does not fit. The core looks for work after every event.
-        self.is_receiver_woken |= self.setup.is_per_key && self.scheduler.has_work();
         if !plan.messages.is_empty() {
             tasks.is_fetching = true;
             self.fetches.push(plan.messages.len());

@@ -13,7 +13,6 @@ use super::workload::{EpochLimits, Message, Number, Setup, millis, pick, seconds
 use crate::model::retry::Attempts;
 use crate::model::watermarks::Watermarks;
 use crate::schedule::buffer::audit;
-use crate::schedule::fair_queue::QueueOrder;
 use crate::schedule::lane::Lane;
 use crate::schedule::{FetchPlan, Scheduler, WaitingLine};
 use crate::shared::attempt::Attempt;
@@ -146,12 +145,11 @@ impl World {
         for (index, tasks) in self.shards.iter().enumerate() {
             let shard = self.shard(index);
             let waiting_in = |lane: Lane| {
-                let keys: Vec<_> = match lane {
-                    Lane::Tenant => self.scheduler.tenant_lane.keys().collect(),
-                    Lane::Retry => self.scheduler.retry_lane.keys().collect(),
-                    _ => self.scheduler.backlog_lane.keys(QueueOrder::Fair).collect(),
-                };
-                keys.into_iter().filter(|key| key.shard == tasks.id).map(|key| key.queue).collect()
+                self.scheduler.lanes[lane]
+                    .keys()
+                    .filter(|key| key.shard == tasks.id)
+                    .map(|key| key.queue)
+                    .collect()
             };
             let mut ids = audit::check(&shard.buffer, waiting_in);
             ids.extend(shard.unacknowledged());

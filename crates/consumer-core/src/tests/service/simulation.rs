@@ -29,7 +29,7 @@ fn check_takeover_of_postponed_keys(tenants: usize, concurrency: u32) {
         ..Message::healthy(key_of(number / 20, number), 20 * MILLISECOND)
     });
     // The healthy keys belong to the same tenants.
-    let healthy = (0..50).map(|index| Message {
+    let healthy = (0..80).map(|index| Message {
         published_at: deploy_at + 200 * MILLISECOND * index as u32,
         ..Message::healthy(key_of(index * 37 % tenants, 20_000 + index), 5 * MILLISECOND)
     });
@@ -42,11 +42,14 @@ fn check_takeover_of_postponed_keys(tenants: usize, concurrency: u32) {
             });
             let mut service = Service::start(Options { shards_per_stream: 4, ..options }, messages.clone());
             service.run_for(deploy_at);
-            replace_process(&mut service);
-            service.run_for(10 * SECOND);
+            // In a rolling deploy, a shard can move again before its owner has called every key.
+            for time_until_next in [3 * SECOND, 13 * SECOND] {
+                replace_process(&mut service);
+                service.run_for(time_until_next);
+            }
             let wait = service.longest_healthy_wait(deploy_at);
             println!("separator {separator:?}, {} crashes: healthy keys wait {wait:?}", service.crashes);
-            assert!(wait < 5 * SECOND, "{wait:?}");
+            assert!(wait < 2 * SECOND, "{wait:?}");
         }
     }
 }
