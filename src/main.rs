@@ -29,8 +29,8 @@ const BAD_CONFIGURATION: u8 = 2;
 
 fn main() -> ExitCode {
     let _flushing = FlushGuard;
-    if rsc_sidecar::child::is_requested() {
-        return finish(rsc_sidecar::child::run());
+    if let Some(transport) = rsc_sidecar::child::requested() {
+        return finish(rsc_sidecar::child::run(transport));
     }
     match cli::parse().command {
         Command::Serve(arguments) => with_configuration(arguments.sources(), |loaded| {

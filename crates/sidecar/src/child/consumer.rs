@@ -12,23 +12,49 @@ use tokio::sync::oneshot::error::RecvError;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 
-use super::frames::{Batches, Outcome};
+use super::frames::{Batches, Failure, Outcome};
+use super::options::OptionNames;
 use super::parent::{Call, Parent};
 
-/// The parent's event loop counts as blocked if it has not aborted a signal within this time.
+/// The parent counts as blocked if it has not passed a cancellation on within this time.
 const BLOCKED_AFTER: Duration = Duration::from_secs(5);
 
 /// The access of the parent's requests to a consumer, which may still be starting.
 pub(super) struct Control {
     /// See [`ConsumerSettings::may_outlive_parent`](super::settings::ConsumerSettings::may_outlive_parent).
     pub(super) may_outlive_parent: bool,
+    parent: Arc<Parent>,
     consumer: OnceLock<Consumer>,
     is_stopping: watch::Sender<bool>,
+    /// The number of calls whose cancellation the parent has failed to pass on.
+    blocked_calls: Mutex<u32>,
 }
 
 impl Control {
-    pub(super) fn new(may_outlive_parent: bool) -> Self {
-        Control { may_outlive_parent, consumer: OnceLock::new(), is_stopping: watch::Sender::default() }
+    pub(super) fn new(parent: Arc<Parent>, may_outlive_parent: bool) -> Self {
+        Control {
+            may_outlive_parent,
+            parent,
+            consumer: OnceLock::new(),
+            is_stopping: watch::Sender::default(),
+            blocked_calls: Mutex::new(0),
+        }
+    }
+
+    /// Keeps the consumer out of its group while the parent is frozen or blocked.
+    pub(super) fn follow_parent(&self) {
+        let Some(consumer) = self.consumer.get() else { return };
+        if self.parent.is_frozen() {
+            consumer.suspend(format!("the {} process is frozen", self.parent.name));
+        } else if *self.blocked_calls.lock() > 0 {
+            consumer.drain_and_suspend(format!("the {} process is blocked", self.parent.name));
+        } else {
+            consumer.resume();
+        }
+    }
+
+    pub(super) fn is_stopping(&self) -> bool {
+        *self.is_stopping.borrow()
     }
 
     pub(super) fn stop(&self) {
@@ -61,9 +87,6 @@ struct Handler {
     /// The ID under which the parent knows the consumer.
     client: u64,
     control: Arc<Control>,
-    parent: Arc<Parent>,
-    /// The number of calls whose signal the parent has failed to abort.
-    blocked_calls: Mutex<u32>,
     /// Closes its channel when the last worker has ended.
     _alive: mpsc::Sender<Infallible>,
 }
@@ -76,16 +99,13 @@ pub(super) async fn run(
     builder: ConsumerBuilder,
     batches: Option<Batches>,
     control: Arc<Control>,
-    parent: Arc<Parent>,
+    names: Arc<OptionNames>,
 ) {
+    let reply = |result: Result<Value, Failure>| {
+        control.parent.reply(id, result.map_err(|failure| failure.renamed(&names)));
+    };
     let (alive, mut workers_ended) = mpsc::channel(1);
-    let handler = Arc::new(Handler {
-        client: id,
-        control: Arc::clone(&control),
-        parent: Arc::clone(&parent),
-        blocked_calls: Mutex::new(0),
-        _alive: alive,
-    });
+    let handler = Arc::new(Handler { client: id, control: Arc::clone(&control), _alive: alive });
     let handle = move |messages, call_control| Arc::clone(&handler).handle(messages, call_control);
     let starting = async {
         match batches {
@@ -103,10 +123,11 @@ pub(super) async fn run(
         biased;
         started = starting => match started {
             Ok(consumer) => control.consumer.get_or_init(|| consumer),
-            Err(error) => return parent.reply(id, Err(error.into())),
+            Err(error) => return reply(Err(error.into())),
         },
-        () = control.stopping() => return parent.reply(id, Ok(Value::Null)),
+        () = control.stopping() => return reply(Ok(Value::Null)),
     };
+    control.follow_parent();
     let ended = tokio::select! {
         () = control.stopping() => Ok(()),
         ended = consumer.terminated() => ended,
@@ -115,7 +136,7 @@ pub(super) async fn run(
     let report = json!({ "drained": report.drained, "abandoned": report.abandoned, "unconfirmed": report.unconfirmed });
     // After the reply, the parent forgets the consumer's logger.
     flush_log().await;
-    parent.reply(id, ended.map(|()| report).map_err(Into::into));
+    reply(ended.map(|()| report).map_err(Into::into));
     workers_ended.recv().await;
     consumer.stop().await;
 }
@@ -137,25 +158,25 @@ impl Handler {
         messages: Vec<Message>,
         call_control: CallControl,
     ) -> Result<(), BoxError> {
-        let mut call = self.parent.call(self.client, &messages)?;
+        let mut call = self.control.parent.call(self.client, &messages)?;
         let reason = tokio::select! {
             biased;
-            outcome = &mut call.ended => return result_of(outcome),
+            outcome = &mut call.ended => return self.result_of(outcome),
             reason = call_control.cancelled() => reason,
         };
         if self.abort(&mut call, &reason, &call_control).await {
             call_control.confirm_cancellation();
         }
-        result_of(call.ended.await)
+        self.result_of(call.ended.await)
     }
 
-    /// Aborts the handler's signal, and returns whether that happened before the call ended.
+    /// Has the parent ask the handler to stop, and returns whether that happened before the call ended.
     ///
-    /// It waits for as long as the event loop is blocked. Otherwise a key would move on although its
+    /// It waits for as long as the parent is blocked. Otherwise a key would move on although its
     /// handler has not even been asked to stop, and further messages would time out without a call.
     async fn abort(&self, call: &mut Call, reason: &Interrupted, control: &CallControl) -> bool {
-        self.parent.abort(call, reason);
-        // A request is no sign of trouble, so the event loop may stay busy for as long as without one.
+        self.control.parent.abort(call, reason);
+        // A request is no sign of trouble, so the parent may stay busy for as long as without one.
         tokio::select! {
             aborted = &mut call.aborted => return aborted.is_ok(),
             () = control.overdue() => {}
@@ -163,26 +184,16 @@ impl Handler {
         if let Ok(aborted) = timeout(BLOCKED_AFTER, &mut call.aborted).await {
             return aborted.is_ok();
         }
-        self.count_blocked(|calls| *calls += 1);
+        *self.control.blocked_calls.lock() += 1;
+        self.control.follow_parent();
         let aborted = (&mut call.aborted).await;
-        self.count_blocked(|calls| *calls -= 1);
+        *self.control.blocked_calls.lock() -= 1;
+        self.control.follow_parent();
         aborted.is_ok()
     }
 
-    /// Applies `change`, and keeps the consumer out of its group while the event loop is blocked.
-    fn count_blocked(&self, change: impl FnOnce(&mut u32)) {
-        let mut blocked_calls = self.blocked_calls.lock();
-        change(&mut blocked_calls);
-        let Some(consumer) = self.control.consumer.get() else { return };
-        if *blocked_calls > 0 {
-            consumer.drain_and_suspend("the event loop is blocked");
-        } else {
-            consumer.resume();
-        }
+    fn result_of(&self, outcome: Result<Outcome, RecvError>) -> Result<(), BoxError> {
+        let crash = || Interrupted::Crashed(format!("the {} process has ended", self.control.parent.name));
+        outcome.map_or_else(|_| Err(crash().into()), Outcome::into_result)
     }
-}
-
-fn result_of(outcome: Result<Outcome, RecvError>) -> Result<(), BoxError> {
-    let crashed = |_| Err(Interrupted::Crashed("the Node process has ended".to_owned()).into());
-    outcome.map_or_else(crashed, Outcome::into_result)
 }

@@ -1,9 +1,10 @@
-//! The JSON lines that the child and its parent exchange. `node/src/sidecar.ts` is the other side.
+//! The JSON lines that the child and its parent exchange (`docs/internals/child-process.md`).
 
 use std::num::NonZeroUsize;
+use std::path::PathBuf;
 use std::time::Duration;
 
-use rsc_client::consumer::{BoxError, Declined, MemberRejected, Message, Permanent};
+use rsc_client::consumer::{BoxError, Declined, Interrupted, MemberRejected, Message, Permanent};
 use rsc_client::producer::{self, PublishError};
 use rsc_client::{ErrorCode, RequestError, StartError};
 use rsc_process::args::UsageError;
@@ -13,7 +14,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::group::Operation;
+use super::options::OptionNames;
 use super::settings::Settings;
+use super::testing::Inspection;
 use crate::forward::Body;
 use crate::trace_context;
 
@@ -25,7 +28,27 @@ pub(super) struct Batches {
     pub(super) per_key: bool,
 }
 
-/// A line from the parent. One with an `id` gets exactly one [`Event::Reply`].
+/// The parent's first line. Its `id`, `name` and `version` are the same in every version.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) enum Greeting {
+    Hello(Hello),
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Hello {
+    pub(super) id: u64,
+    /// The parent's language or runtime, as errors should name it.
+    pub(super) name: String,
+    pub(super) version: String,
+    /// A Unix socket on which the parent listens, in order to hold the wills.
+    pub(super) will_socket: Option<PathBuf>,
+    #[serde(default)]
+    pub(super) wants_pings: bool,
+}
+
+/// A later line from the parent. One with an `id` gets exactly one [`Event::Reply`].
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase", rename_all_fields = "camelCase")]
 pub(super) enum Request {
@@ -43,9 +66,15 @@ pub(super) enum Request {
     Stop { client: u64 },
     /// Asks why a client is not ready.
     Health { id: u64, client: u64 },
+    /// Waits until a new client is ready or stopped, and fails if that takes too long.
+    Ready { id: u64, client: u64 },
+    /// Asks a question of a test helper.
+    Inspect(Inspection),
+    /// Answers an [`Event::Ping`], with the time on a clock of the parent.
+    Pong { at: i64 },
     /// Asks for the metrics of all clients, in the text format of Prometheus.
     Metrics { id: u64 },
-    /// The handler's signal has aborted, so its outcome no longer counts.
+    /// The handler has been asked to stop, so its outcome no longer counts.
     Aborted { call: u64 },
     /// The handler has returned.
     Ended { call: u64, outcome: Outcome },
@@ -94,6 +123,9 @@ pub(super) enum Outcome {
     Permanent(String),
     /// With the delay in milliseconds.
     Declined(u64),
+    /// The child has stopped waiting for it, because the parent is frozen.
+    #[serde(skip)]
+    Abandoned,
 }
 
 impl Outcome {
@@ -103,6 +135,7 @@ impl Outcome {
             Outcome::Failed(error) => Err(error.into()),
             Outcome::Permanent(error) => Err(Permanent::new(error).into()),
             Outcome::Declined(delay) => Err(Declined::after(Duration::from_millis(delay)).into()),
+            Outcome::Abandoned => Err(Interrupted::Cancelled.into()),
         }
     }
 }
@@ -121,8 +154,12 @@ pub(super) enum Event<'a> {
         call: u64,
         client: u64,
         deliveries: Vec<Delivery<'a>>,
+        /// The time in the last [`Request::Pong`]. The call is not abandoned until 20 s after that.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pong_at: Option<i64>,
     },
-    /// Aborts a call's signal. Unless the call has ended, [`Request::Aborted`] answers.
+    Ping,
+    /// Asks a handler to stop. Unless the call has ended, [`Request::Aborted`] answers.
     Abort {
         call: u64,
         cause: &'static str,
@@ -130,7 +167,7 @@ pub(super) enum Event<'a> {
     },
 }
 
-/// A message for the parent, which decodes it in `node/src/message.ts`.
+/// A message for the parent.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Delivery<'a> {
@@ -156,15 +193,19 @@ impl<'a> Delivery<'a> {
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Failure {
-    /// The name of a class in `node/src/errors.ts`.
+    /// The kind of error, for which each parent has a class.
     class: &'static str,
-    message: String,
+    pub(super) message: String,
     is_retryable: bool,
 }
 
 impl Failure {
     pub(super) fn new(class: &'static str, message: impl ToString) -> Self {
         Failure { class, message: message.to_string(), is_retryable: false }
+    }
+
+    pub(super) fn renamed(self, names: &OptionNames) -> Self {
+        Failure { message: names.rename(&self.message), ..self }
     }
 }
 

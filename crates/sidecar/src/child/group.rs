@@ -1,4 +1,4 @@
-//! The calls of a `Group`. `node/src/group.ts` is the other side.
+//! The calls of a `Group`.
 
 use std::time::SystemTime;
 

@@ -1,21 +1,19 @@
-//! `rsc sidecar --child`, which the Node package starts as its child process (ADR 0022).
+//! `rsc sidecar --child`, which runs the clients of a parent process in another language.
 //!
-//! - Descriptor 3 is a Unix socket that carries lines in both directions: a `Request` from the parent, or an
-//!   `Event` to it. Its end means that the parent has ended, with all its handlers.
-//! - Standard error carries the log as JSON lines, which the parent passes to the application's logger.
-//! - Standard output is the parent's own standard error. It gets the warnings and errors once the parent has ended.
-//! - Standard input is a Unix socket that only holds the wills, or `/dev/null` if the parent cannot hold them.
+//! `docs/internals/child-process.md` describes its descriptors and lines, and ADR 0022 the reasons.
 
 mod consumer;
 mod frames;
 mod group;
+mod options;
 mod parent;
 mod settings;
+mod testing;
 mod wills;
 
 use std::collections::HashMap;
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream as StdUnixStream;
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -33,16 +31,18 @@ use rsc_process::logging::{LogFormat, keep_only_warnings};
 use rustix::io::Errno;
 use rustix::process::Signal;
 use serde_json::{Value, json};
-use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
+use tokio::net::unix::pipe;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinSet;
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout};
 
 use self::consumer::Control;
-use self::frames::{Batches, Failure, Publish, Request};
+use self::frames::{Batches, Event, Failure, Greeting, Hello, Publish, Request};
 use self::group::Operation;
-use self::parent::Parent;
+use self::options::{OptionNames, Resolved};
+use self::parent::{Output, Parent};
 use self::settings::Settings;
 use self::wills::SharedWills;
 
@@ -56,9 +56,25 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 /// about it arrives, which may be at the debug level.
 const LOG_FILTER: &str = "warn,rsc_client=debug,rsc_redis=debug";
 const READ_BUFFER_BYTES: usize = 64 << 10;
+const PING_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a new client may take to reach its servers and to find its stream.
+const READY_TIMEOUT: Duration = Duration::from_secs(10);
+const READY_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+type Input = Box<dyn AsyncRead + Send + Unpin>;
+
+/// The way on which the lines travel.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Transport {
+    /// A Unix socket on descriptor 3.
+    Socket,
+    /// Pipes on standard input and output.
+    Stdio,
+}
 
 /// The parent's clients, each under the ID of the request that opened it.
-type Clients = Arc<Mutex<HashMap<u64, Client>>>;
+#[derive(Clone, Default)]
+struct Clients(Arc<Mutex<HashMap<u64, (Client, Arc<OptionNames>)>>>);
 
 #[derive(Clone)]
 enum Client {
@@ -76,47 +92,45 @@ struct Child {
     requests: JoinSet<()>,
 }
 
-/// Returns whether this is the process's command line.
+/// Returns the transport, if the process's command line asks for a child.
 ///
 /// It is not one of clap's commands, because usage errors and completions would offer it.
-pub fn is_requested() -> bool {
-    std::env::args_os().skip(1).eq(["sidecar", "--child"])
+pub fn requested() -> Option<Transport> {
+    let has_arguments = |arguments: &[&str]| std::env::args_os().skip(1).eq(arguments.iter().copied());
+    if has_arguments(&["sidecar", "--child"]) {
+        return Some(Transport::Socket);
+    }
+    has_arguments(&["sidecar", "--child", "--stdio"]).then_some(Transport::Stdio)
 }
 
 /// Serves the parent until it sends `Close` or ends, and returns the exit code.
 ///
 /// # Errors
-/// Fails if descriptor 3 is not a Unix socket, or if the parent sends an invalid line.
-pub fn run() -> anyhow::Result<ExitCode> {
-    // This changes the environment, so it must precede the first thread.
-    let socket = take_socket().context("descriptor 3 is not a Unix socket")?;
-    // All calls pass through one socket, so further threads would only wake each other for every line.
+/// Fails if the descriptors do not suit the transport, or if the parent has another version or sends an invalid
+/// line.
+pub fn run(transport: Transport) -> anyhow::Result<ExitCode> {
+    let socket = match transport {
+        // This changes the environment, so it must precede the first thread.
+        Transport::Socket => Some(take_socket().context("descriptor 3 is not a Unix socket")?),
+        Transport::Stdio => None,
+    };
+    // All calls pass through one connection, so further threads would only wake each other for every line.
     // Each client has a thread of its own for its heartbeats.
     let runtime = tokio::runtime::Builder::new_current_thread();
     rsc_process::client::block_on_runtime(runtime, LogFormat::Json, LOG_FILTER, serve(socket))
 }
 
-async fn serve(socket: StdUnixStream) -> anyhow::Result<ExitCode> {
+async fn serve(socket: Option<StdUnixStream>) -> anyhow::Result<ExitCode> {
     for ignored in IGNORED_SIGNALS {
         // The handler stays installed when the listener is dropped.
         drop(signal(SignalKind::from_raw(ignored.as_raw())).context("failed to install signal handlers")?);
     }
-    let (input, output) = UnixStream::from_std(socket)?.into_split();
-    let wills = SharedWills::new(io::stdin()).inspect_err(|error| {
-        let is_unwanted = Errno::from_io_error(error) == Some(Errno::NOTSOCK);
-        if !is_unwanted && error.kind() != io::ErrorKind::Unsupported {
-            tracing::warn!(%error, "crash detection is off: failed to share its sockets with the parent");
-        }
-    });
-    let mut child = Child {
-        parent: Arc::new(Parent::new(output)),
-        clients: Clients::default(),
-        wills: wills.ok().map(Arc::new),
-        metrics: install_recorder()?,
-        consumers: JoinSet::new(),
-        requests: JoinSet::new(),
-    };
+    let (input, mut output) = connect(socket).context("failed to connect to the parent")?;
     let mut lines = BufReader::with_capacity(READ_BUFFER_BYTES, input).lines();
+    let Some(line) = lines.next_line().await? else { return Ok(ExitCode::SUCCESS) };
+    let Greeting::Hello(hello) = serde_json::from_str(&line).context("invalid first line from the parent")?;
+    check_version(&hello, &mut output).await?;
+    let mut child = Child::new(hello, output)?;
     // A parent that dies can also reset the socket, or leave half a line.
     while let Ok(Some(line)) = lines.next_line().await {
         match serde_json::from_str(&line) {
@@ -146,26 +160,151 @@ fn take_socket() -> io::Result<StdUnixStream> {
     Ok(socket)
 }
 
+fn connect(socket: Option<StdUnixStream>) -> io::Result<(Input, Output)> {
+    if let Some(socket) = socket {
+        let (input, output) = UnixStream::from_std(socket)?.into_split();
+        return Ok((Box::new(input), Box::new(output)));
+    }
+    let input = pipe::Receiver::from_owned_fd(io::stdin().as_fd().try_clone_to_owned()?)?;
+    let output = pipe::Sender::from_owned_fd(io::stdout().as_fd().try_clone_to_owned()?)?;
+    Ok((Box::new(input), Box::new(output)))
+}
+
+/// Refuses a parent of another version, because the lines are not a stable interface.
+async fn check_version(hello: &Hello, output: &mut Output) -> anyhow::Result<()> {
+    let Hello { id, name, version, .. } = hello;
+    let own_version = env!("CARGO_PKG_VERSION");
+    if version == own_version {
+        return Ok(());
+    }
+    let message = format!(
+        "the {name} library has version {version}, but the rsc program has {own_version}; install the same \
+         version of both"
+    );
+    let failure = Failure::new("SidecarError", &message);
+    let reply = serde_json::to_string(&Event::Reply { id: *id, value: None, failure: Some(&failure) })?;
+    output.write_all(format!("{reply}\n").as_bytes()).await?;
+    anyhow::bail!(message)
+}
+
+/// Sends the queue of the wills to the socket that the parent has named, or else to standard input.
+fn share_wills(hello: &Hello) -> Option<SharedWills> {
+    let wills = match &hello.will_socket {
+        Some(path) => StdUnixStream::connect(path).and_then(SharedWills::new),
+        None => SharedWills::new(io::stdin()),
+    };
+    let warn = |error: &io::Error| {
+        let is_unwanted = Errno::from_io_error(error) == Some(Errno::NOTSOCK);
+        if !is_unwanted && error.kind() != io::ErrorKind::Unsupported {
+            tracing::warn!(%error, "crash detection is off: failed to share its sockets with the parent");
+        }
+    };
+    wills.inspect_err(warn).ok()
+}
+
+/// Pings the parent, and gives up its shards once it has stopped answering.
+async fn watch_parent(parent: Arc<Parent>, clients: Clients) {
+    loop {
+        if !parent.is_frozen() {
+            parent.ping();
+            if parent.is_frozen() {
+                clients.controls().iter().for_each(|control| control.follow_parent());
+                parent.abandon_calls();
+            }
+        }
+        sleep(PING_INTERVAL).await;
+    }
+}
+
+impl Clients {
+    fn insert(&self, id: u64, client: Client, names: Arc<OptionNames>) {
+        self.0.lock().insert(id, (client, names));
+    }
+
+    fn remove(&self, id: u64) {
+        self.0.lock().remove(&id);
+    }
+
+    fn get(&self, id: u64) -> Option<(Client, Arc<OptionNames>)> {
+        self.0.lock().get(&id).cloned()
+    }
+
+    fn controls(&self) -> Vec<Arc<Control>> {
+        let control_of = |(client, _): &(Client, _)| match client {
+            Client::Consumer(control) => Some(Arc::clone(control)),
+            Client::Producer(_) | Client::Group(_) => None,
+        };
+        self.0.lock().values().filter_map(control_of).collect()
+    }
+
+    fn not_ready_reason(&self, id: u64) -> Option<String> {
+        let Some((client, names)) = self.get(id) else { return Some("the client is not running".to_owned()) };
+        let reason = match client {
+            Client::Consumer(control) => control.not_ready_reason(),
+            Client::Producer(producer) => producer.health().not_ready_reason(),
+            Client::Group(_) => None,
+        };
+        reason.map(|reason| names.rename(&reason))
+    }
+
+    async fn wait_until_ready(self, id: u64) -> Result<Value, Failure> {
+        let deadline = Instant::now() + READY_TIMEOUT;
+        while let Some(reason) = self.not_ready_reason(id) {
+            match self.get(id) {
+                None => break,
+                Some((Client::Consumer(control), _)) if control.is_stopping() => break,
+                Some(_) if Instant::now() < deadline => sleep(READY_POLL_INTERVAL).await,
+                Some(_) => return Err(Failure::new("StartError", format!("failed to start: {reason}"))),
+            }
+        }
+        Ok(Value::Null)
+    }
+}
+
 impl Child {
+    /// Answers the parent's first line.
+    fn new(hello: Hello, output: Output) -> anyhow::Result<Self> {
+        let mut child = Child {
+            wills: share_wills(&hello).map(Arc::new),
+            parent: Arc::new(Parent::new(hello.name, output)),
+            clients: Clients::default(),
+            metrics: install_recorder()?,
+            consumers: JoinSet::new(),
+            requests: JoinSet::new(),
+        };
+        child.parent.reply(hello.id, Ok(Value::Null));
+        if hello.wants_pings {
+            child.requests.spawn(watch_parent(Arc::clone(&child.parent), child.clients.clone()));
+        }
+        Ok(child)
+    }
+
     /// Never waits, so that a slow request cannot delay the result of a handler.
     fn dispatch(&mut self, request: Request) {
         while self.requests.try_join_next().or_else(|| self.consumers.try_join_next()).is_some() {}
-        if let Request::Consume { settings, .. }
-        | Request::Produce { settings, .. }
-        | Request::OpenGroup { settings, .. } = &request
-        {
-            settings.adopt_trust();
-        }
         match request {
-            Request::Consume { id, group, batches, settings } => self.consume(id, group, batches, settings),
+            Request::Consume { id, group, batches, settings } => {
+                if let Err(failure) = self.consume(id, group, batches, &settings) {
+                    self.parent.reply(id, Err(failure));
+                }
+            }
             Request::Produce { id, settings } => self.produce(id, settings),
             Request::Publish(publish) => self.publish(publish),
             Request::OpenGroup { id, group, settings } => {
-                self.parent.reply(id, self.open_group(id, group, settings));
+                self.parent.reply(id, self.open_group(id, group, &settings));
             }
             Request::Key { id, client, key, operation } => self.call_group(id, client, key.0, operation),
             Request::Stop { client } => self.stop(client),
-            Request::Health { id, client } => self.parent.reply(id, Ok(json!(self.not_ready_reason(client)))),
+            Request::Health { id, client } => {
+                self.parent.reply(id, Ok(json!(self.clients.not_ready_reason(client))))
+            }
+            Request::Ready { id, client } => {
+                self.reply_later(id, self.clients.clone().wait_until_ready(client))
+            }
+            Request::Inspect(inspection) => self.reply_later(inspection.id, async {
+                inspection.run().await.map_err(|error| Failure::new("RscError", error))
+            }),
+            Request::Pong { at } => self.note_pong(at),
             Request::Metrics { id } => self.parent.reply(id, Ok(self.metrics.render().into())),
             Request::Aborted { call } => self.parent.confirm_abort(call),
             Request::Ended { call, outcome } => self.parent.end_call(call, outcome),
@@ -174,32 +313,55 @@ impl Child {
         }
     }
 
-    fn consume(&mut self, id: u64, group: String, batches: Option<Batches>, settings: Settings) {
-        let settings = match settings.into_consumer(group, self.wills.clone()) {
-            Ok(settings) => settings,
-            Err(failure) => return self.parent.reply(id, Err(failure)),
-        };
-        let control = Arc::new(Control::new(settings.may_outlive_parent));
-        self.clients.lock().insert(id, Client::Consumer(Arc::clone(&control)));
-        let running = consumer::run(id, settings.builder, batches, control, Arc::clone(&self.parent));
-        let clients = Arc::clone(&self.clients);
+    fn note_pong(&self, at: i64) {
+        let was_frozen = self.parent.is_frozen();
+        self.parent.note_pong(at);
+        if was_frozen {
+            self.clients.controls().iter().for_each(|control| control.follow_parent());
+        }
+    }
+
+    /// Returns the name of the clients' connections in `CLIENT LIST`.
+    fn client_name(&self) -> String {
+        format!("rsc-{}", self.parent.name.to_lowercase())
+    }
+
+    fn consume(
+        &mut self,
+        id: u64,
+        group: String,
+        batches: Option<Batches>,
+        settings: &Settings,
+    ) -> Result<(), Failure> {
+        let resolved = settings.resolve(true)?;
+        let consumer = settings.consumer(&resolved, &self.client_name(), self.wills.clone());
+        let consumer = consumer.map_err(|failure| failure.renamed(&resolved.names))?;
+        let control = Arc::new(Control::new(Arc::clone(&self.parent), consumer.may_outlive_parent));
+        let names = Arc::new(resolved.names);
+        self.clients.insert(id, Client::Consumer(Arc::clone(&control)), Arc::clone(&names));
+        let running = consumer::run(id, consumer.builder.group(group), batches, control, names);
+        let clients = self.clients.clone();
         self.consumers.spawn(async move {
             running.await;
-            clients.lock().remove(&id);
+            clients.remove(id);
         });
+        Ok(())
     }
 
     fn produce(&mut self, id: u64, settings: Settings) {
-        let clients = Arc::clone(&self.clients);
+        let clients = self.clients.clone();
+        let client_name = self.client_name();
         self.reply_later(id, async move {
-            let producer = settings.into_producer()?.start().await?;
-            clients.lock().insert(id, Client::Producer(producer));
+            let resolved = settings.resolve(true)?;
+            let starting = async { Ok(settings.producer(&resolved, &client_name)?.start().await?) };
+            let producer = starting.await.map_err(|failure: Failure| failure.renamed(&resolved.names))?;
+            clients.insert(id, Client::Producer(producer), Arc::new(resolved.names));
             Ok(Value::Null)
         });
     }
 
     fn publish(&mut self, request: Publish) {
-        let Some(Client::Producer(producer)) = self.client(request.client) else {
+        let Some((Client::Producer(producer), names)) = self.clients.get(request.client) else {
             return self.parent.reply(request.id, Err(PublishError::Closed.into()));
         };
         self.reply_later(request.id, async move {
@@ -208,20 +370,22 @@ impl Child {
                 Ok(Published { shard, stream_key, id }) => {
                     json!({ "shard": shard, "streamKey": stream_key, "id": id })
                 }
-                Err(error) => json!(Failure::from(error)),
+                Err(error) => json!(Failure::from(error).renamed(&names)),
             });
             Ok(results.collect())
         });
     }
 
-    fn open_group(&self, id: u64, group: String, settings: Settings) -> Result<Value, Failure> {
-        let group = settings.into_group(group)?.build()?;
-        self.clients.lock().insert(id, Client::Group(Box::new(group)));
+    fn open_group(&self, id: u64, group: String, settings: &Settings) -> Result<Value, Failure> {
+        let resolved = settings.resolve(false)?;
+        let build = |resolved: &Resolved| Ok(settings.group(resolved)?.group(group).build()?);
+        let group = build(&resolved).map_err(|failure: Failure| failure.renamed(&resolved.names))?;
+        self.clients.insert(id, Client::Group(Box::new(group)), Arc::new(resolved.names));
         Ok(Value::Null)
     }
 
     fn call_group(&mut self, id: u64, client: u64, key: Vec<u8>, operation: Operation) {
-        let Some(Client::Group(group)) = self.client(client) else {
+        let Some((Client::Group(group), _)) = self.clients.get(client) else {
             return self.parent.reply(id, Err(Failure::new("ClosedError", "the group client is closed")));
         };
         self.reply_later(id, async move { Ok(operation.run(&group, &key).await?) });
@@ -241,42 +405,23 @@ impl Child {
     }
 
     fn stop(&self, client: u64) {
-        match self.client(client) {
-            Some(Client::Consumer(control)) => control.stop(),
-            Some(Client::Producer(_) | Client::Group(_)) => drop(self.clients.lock().remove(&client)),
-            None => {}
+        match self.clients.get(client) {
+            Some((Client::Consumer(control), _)) => control.stop(),
+            Some(_) | None => self.clients.remove(client),
         }
-    }
-
-    fn not_ready_reason(&self, client: u64) -> Option<String> {
-        match self.client(client) {
-            Some(Client::Consumer(control)) => control.not_ready_reason(),
-            Some(Client::Producer(producer)) => producer.health().not_ready_reason(),
-            Some(Client::Group(_)) => None,
-            None => Some("the client is not running".to_owned()),
-        }
-    }
-
-    fn client(&self, id: u64) -> Option<Client> {
-        self.clients.lock().get(&id).cloned()
     }
 
     /// Counts the running calls as crashed, and releases all shards.
     async fn finish(mut self) {
         // A dead handler's message should not be written after those of its key's next owner.
         self.requests.shutdown().await;
-        let may_outlive_parent =
-            |client: &Client| matches!(client, Client::Consumer(control) if control.may_outlive_parent);
-        if self.clients.lock().values().any(may_outlive_parent) {
+        let controls = self.clients.controls();
+        if controls.iter().any(|control| control.may_outlive_parent) {
             // That consumer's shards must wait for the lease. The end of this process executes the others' wills,
             // which dropping their consumers would cancel.
             std::process::exit(0);
         }
-        for client in self.clients.lock().values() {
-            if let Client::Consumer(control) = client {
-                control.stop_after_crash();
-            }
-        }
+        controls.into_iter().for_each(|control| control.stop_after_crash());
         self.parent.end_all_calls();
         if timeout(EXIT_TIMEOUT, self.consumers.join_all()).await.is_err() {
             tracing::warn!("the parent has ended; exiting without a confirmed leave");

@@ -6,23 +6,37 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use parking_lot::Mutex;
 use rsc_client::consumer::{BoxError, Declined, Interrupted, Message};
 use serde_json::Value;
-use tokio::io::{AsyncWriteExt, BufWriter};
-use tokio::net::unix::OwnedWriteHalf;
+use tokio::io::{AsyncWrite, AsyncWriteExt, BufWriter};
 use tokio::sync::{mpsc, oneshot};
 
 use super::frames::{Delivery, Event, Failure, Outcome};
 
-/// Node cannot decode a line of 512 MiB.
+/// Some runtimes cannot decode a line of 512 MiB.
 const MAX_LINE_BYTES: usize = 500 << 20;
 const WRITE_BUFFER_BYTES: usize = 64 << 10;
+/// A parent that has answered none of this many pings is frozen. Counting them leaves out the time for which this
+/// process was stopped too.
+const MAX_UNANSWERED_PINGS: u32 = 20;
+
+pub(super) type Output = Box<dyn AsyncWrite + Send + Unpin>;
 
 pub(super) struct Parent {
+    /// See [`Hello::name`](super::frames::Hello::name).
+    pub(super) name: String,
     /// It holds at most two lines for each running call and one for each open request. The consumers
     /// limit the former, and the parent the latter.
     lines: mpsc::UnboundedSender<Vec<u8>>,
     /// `None` once the parent has ended.
     calls: Mutex<Option<HashMap<u64, CallSenders>>>,
     next_call: AtomicU64,
+    pings: Mutex<Pings>,
+}
+
+#[derive(Clone, Copy, Default)]
+struct Pings {
+    unanswered: u32,
+    /// The time in the last answer, on the parent's clock.
+    pong_at: Option<i64>,
 }
 
 struct CallSenders {
@@ -33,18 +47,41 @@ struct CallSenders {
 /// A handler that runs in the parent.
 pub(super) struct Call {
     id: u64,
-    /// Fails if the handler or the parent ends before the signal has aborted.
+    /// Fails if the handler or the parent ends before the handler has been asked to stop.
     pub(super) aborted: oneshot::Receiver<()>,
     /// Fails if the parent ends first.
     pub(super) ended: oneshot::Receiver<Outcome>,
 }
 
 impl Parent {
-    pub(super) fn new(output: OwnedWriteHalf) -> Self {
+    pub(super) fn new(name: String, output: Output) -> Self {
         let (lines, queue) = mpsc::unbounded_channel();
         // A write fails only when the parent has ended, which the reader notices too.
         tokio::spawn(write_lines(output, queue));
-        Parent { lines, calls: Mutex::new(Some(HashMap::new())), next_call: AtomicU64::new(0) }
+        let calls = Mutex::new(Some(HashMap::new()));
+        Parent { name, lines, calls, next_call: AtomicU64::new(0), pings: Mutex::default() }
+    }
+
+    pub(super) fn is_frozen(&self) -> bool {
+        self.pings.lock().unanswered > MAX_UNANSWERED_PINGS
+    }
+
+    pub(super) fn ping(&self) {
+        self.pings.lock().unanswered += 1;
+        self.send(&Event::Ping);
+    }
+
+    pub(super) fn note_pong(&self, at: i64) {
+        *self.pings.lock() = Pings { unanswered: 0, pong_at: Some(at) };
+    }
+
+    /// Ends the calls of a frozen parent. It learns of that when it reads on.
+    pub(super) fn abandon_calls(&self) {
+        for (call, senders) in self.calls.lock().iter_mut().flat_map(HashMap::drain) {
+            let reason = format!("the {} process was frozen, so its shards have moved", self.name);
+            self.send(&Event::Abort { call, cause: "frozen", reason });
+            let _ = senders.ended.send(Outcome::Abandoned);
+        }
     }
 
     pub(super) fn reply(&self, id: u64, result: Result<Value, Failure>) {
@@ -54,15 +91,22 @@ impl Parent {
     /// Starts the handler of the consumer `client`.
     ///
     /// # Errors
-    /// Fails if the messages are too large, and returns [`struct@Declined`] if the parent has ended.
+    /// Fails if the messages are too large, and returns [`struct@Declined`] if the parent has ended or is frozen.
     pub(super) fn call(&self, client: u64, messages: &[Message]) -> Result<Call, BoxError> {
+        if self.is_frozen() {
+            return Err(Declined.into());
+        }
         let id = self.next_call.fetch_add(1, Ordering::Relaxed);
         let deliveries = messages.iter().map(Delivery::new).collect();
-        let line = serde_json::to_vec(&Event::Call { call: id, client, deliveries })?;
+        let pong_at = self.pings.lock().pong_at;
+        let line = serde_json::to_vec(&Event::Call { call: id, client, deliveries, pong_at })?;
         if line.len() > MAX_LINE_BYTES {
-            return Err(
-                format!("the message has {} bytes as JSON, which is too large for Node", line.len()).into()
-            );
+            return Err(format!(
+                "the message has {} bytes as JSON, which is too large for {}",
+                line.len(),
+                self.name
+            )
+            .into());
         }
         let (aborted_sender, aborted) = oneshot::channel();
         let (ended_sender, ended) = oneshot::channel();
@@ -107,10 +151,7 @@ impl Parent {
     }
 }
 
-async fn write_lines(
-    output: OwnedWriteHalf,
-    mut queue: mpsc::UnboundedReceiver<Vec<u8>>,
-) -> std::io::Result<()> {
+async fn write_lines(output: Output, mut queue: mpsc::UnboundedReceiver<Vec<u8>>) -> std::io::Result<()> {
     let mut output = BufWriter::with_capacity(WRITE_BUFFER_BYTES, output);
     while let Some(line) = queue.recv().await {
         output.write_all(&line).await?;

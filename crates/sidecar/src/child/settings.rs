@@ -1,10 +1,9 @@
-//! Turns the options of a Node client into a builder. They arrive as the sidecar's flags.
+//! Turns the settings of a parent's client into a builder.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Parser;
-use rsc_client::Credentials;
 use rsc_client::consumer::ConsumerBuilder;
 use rsc_client::group::GroupBuilder;
 use rsc_client::producer::ProducerBuilder;
@@ -14,36 +13,26 @@ use rsc_process::connection::ConnectionArguments;
 use serde::Deserialize;
 
 use super::frames::Failure;
+use super::options::{Options, Resolved};
 use super::wills::SharedWills;
-
-/// The name of the child's connections in `CLIENT LIST`.
-const CLIENT_NAME: &str = "rsc-node";
 
 #[derive(Deserialize)]
 pub(super) struct Settings {
     stream: String,
-    flags: Vec<String>,
-    /// It has no flag, because a command line must not contain a password.
-    login: Option<Login>,
-    /// Whether the application has no connection setting, so that the flags' default addresses apply.
-    #[serde(default, rename = "usesDefaults")]
-    uses_defaults: bool,
-    /// Present if the client uses TLS.
+    #[serde(flatten)]
+    options: Options,
+    /// Present if the client may use TLS.
     trust: Option<Trust>,
 }
 
-/// The CAs that the parent trusts. They apply where the flags name no CA file.
+/// The CAs that the parent trusts. They apply where no CA file is set.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Trust {
     pem: String,
     includes_system: bool,
-}
-
-#[derive(Deserialize)]
-struct Login {
-    username: String,
-    password: String,
+    /// The parent's setting for them, which an error about a certificate names.
+    name: String,
 }
 
 #[derive(Parser)]
@@ -84,68 +73,76 @@ pub(super) struct ConsumerSettings {
 }
 
 impl Settings {
-    /// Makes this process trust the CAs that the parent trusts.
-    pub(super) fn adopt_trust(&self) {
-        if let Some(Trust { pem, includes_system }) = &self.trust {
+    /// Resolves the options, and makes this process trust the CAs that the parent trusts.
+    pub(super) fn resolve(&self, uses_redis: bool) -> Result<Resolved, Failure> {
+        if let Some(Trust { pem, includes_system, .. }) = &self.trust {
             rsc_redis::set_default_roots(pem, *includes_system);
         }
+        self.options.resolve(uses_redis, self.trust.as_ref().map(|trust| trust.name.as_str()))
     }
 
-    pub(super) fn into_consumer(
-        self,
-        group: String,
+    /// `client_name` appears in `CLIENT LIST`.
+    pub(super) fn consumer(
+        &self,
+        resolved: &Resolved,
+        client_name: &str,
         wills: Option<Arc<SharedWills>>,
     ) -> Result<ConsumerSettings, Failure> {
-        let ConsumerFlags { concurrency, consumer, connection } = self.parse_flags()?;
+        let ConsumerFlags { concurrency, consumer, connection } = parse_flags(resolved)?;
         connection.check().map_err(|error| Failure::new("ConfigError", error))?;
-        let mut builder = consumer.builder(&connection, CLIENT_NAME)?;
-        if let Some(Login { username, password }) = self.login {
-            builder = builder.credentials(Credentials::login(username, password));
+        let mut builder = consumer.builder(&connection, client_name)?;
+        if let Some(login) = resolved.login.clone() {
+            builder = builder.credentials(login);
         }
         // A will is safe only if it is shared, because the parent's handlers can outlive this process.
         let builder = match wills {
             Some(wills) => builder.share_will(move |socket| Ok(Box::new(wills.share(socket.into())?))),
             None => builder.without_will(),
         };
-        let mut builder = builder.stream(self.stream).group(group).addresses_are_default(self.uses_defaults);
+        let mut builder = builder.stream(&self.stream).addresses_are_default(resolved.uses_defaults);
         if let Some(handlers) = concurrency {
             builder = builder.concurrency(handlers);
         }
         Ok(ConsumerSettings { builder, may_outlive_parent: consumer.no_will })
     }
 
-    pub(super) fn into_producer(self) -> Result<ProducerBuilder, Failure> {
-        let ProducerFlags { command_timeout, producer, connection } = self.parse_flags()?;
+    pub(super) fn producer(
+        &self,
+        resolved: &Resolved,
+        client_name: &str,
+    ) -> Result<ProducerBuilder, Failure> {
+        let ProducerFlags { command_timeout, producer, connection } = parse_flags(resolved)?;
         connection.check().map_err(|error| Failure::new("ConfigError", error))?;
-        let mut builder = producer.builder(&connection, CLIENT_NAME)?.stream(self.stream);
-        if let Some(Login { username, password }) = self.login {
-            builder = builder.credentials(Credentials::login(username, password));
+        let mut builder = producer.builder(&connection, client_name)?.stream(&self.stream);
+        if let Some(login) = resolved.login.clone() {
+            builder = builder.credentials(login);
         }
         if let Some(timeout) = command_timeout {
             builder = builder.command_timeout(timeout);
         }
-        Ok(builder.addresses_are_default(self.uses_defaults))
+        Ok(builder.addresses_are_default(resolved.uses_defaults))
     }
 
-    pub(super) fn into_group(self, group: String) -> Result<GroupBuilder, Failure> {
-        let GroupFlags { timeout, connection } = self.parse_flags()?;
+    pub(super) fn group(&self, resolved: &Resolved) -> Result<GroupBuilder, Failure> {
+        let GroupFlags { timeout, connection } = parse_flags(resolved)?;
         connection.check().map_err(|error| Failure::new("ConfigError", error))?;
-        let mut builder = connection.group_builder()?.stream(self.stream).group(group);
-        if let Some(Login { username, password }) = self.login {
-            builder = builder.credentials(Credentials::login(username, password));
+        let mut builder = connection.group_builder()?.stream(&self.stream);
+        if let Some(login) = resolved.login.clone() {
+            builder = builder.credentials(login);
         }
         if let Some(timeout) = timeout {
             builder = builder.timeout(timeout);
         }
-        Ok(builder.addresses_are_default(self.uses_defaults))
+        Ok(builder.addresses_are_default(resolved.uses_defaults))
     }
+}
 
-    fn parse_flags<T: Parser>(&self) -> Result<T, Failure> {
-        T::try_parse_from(&self.flags).map_err(|error| {
-            // The later paragraphs are advice for a command line.
-            let text = error.to_string();
-            let problem = text.trim_start_matches("error: ").split("\n\n").next().unwrap_or_default();
-            Failure::new("ConfigError", problem.split_whitespace().collect::<Vec<_>>().join(" "))
-        })
-    }
+fn parse_flags<T: Parser>(resolved: &Resolved) -> Result<T, Failure> {
+    T::try_parse_from(&resolved.flags).map_err(|error| {
+        // The later paragraphs are advice for a command line, and so are placeholders such as `<FILE>`.
+        let text = error.to_string();
+        let problem = text.trim_start_matches("error: ").split("\n\n").next().unwrap_or_default();
+        let parts = problem.split(" <").map(|part| part.split_once('>').map_or(part, |(_, rest)| rest));
+        Failure::new("ConfigError", String::from_iter(parts).split_whitespace().collect::<Vec<_>>().join(" "))
+    })
 }

@@ -2,7 +2,7 @@
 //!
 //! A descriptor that has been sent over a Unix socket stays open until it is received, or until the
 //! receiving socket closes. The wills wait in such a *queue*, whose own descriptor waits in the parent's
-//! end of standard input. The parent never uses that end, and closes it only after its last handler.
+//! end of another socket. The parent never uses that end, and closes it only after its last handler.
 
 use std::collections::BTreeMap;
 use std::io::{self, IoSlice};

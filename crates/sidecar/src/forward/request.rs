@@ -19,7 +19,7 @@ pub(crate) struct Body<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     key_base64: Option<String>,
     shard: u32,
-    /// RFC 3339. The Node package takes it from the ID instead.
+    /// RFC 3339. The parent of a child process takes it from the ID instead.
     #[serde(skip_serializing_if = "Option::is_none")]
     published_at: Option<String>,
     deliveries: u64,
