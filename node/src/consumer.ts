@@ -168,12 +168,12 @@ export class Consumer<T = unknown> implements AsyncDisposable {
     this.#client = { sidecar, id };
     const stopped = sidecar.request<StopReport | null>("consume", { id, group, batches, settings }, receiver);
     try {
-      await Promise.race([stopped, sidecar.waitUntilReady(id, () => this.#isStopping)]);
+      await Promise.race([stopped, sidecar.waitUntilReady(id)]);
       return (await stopped) ?? noShards;
     } catch (error) {
       this.stop();
       await stopped.catch(() => {});
-      throw settings.translate(error);
+      throw error;
     } finally {
       this.#client = undefined;
       await sidecar.release(log);

@@ -173,7 +173,7 @@ export class Group<T = unknown> implements AsyncDisposable {
     const { key: text, keyBase64 } = encodeKey(key);
     const encodedKey = text === null ? { base64: keyBase64 } : checkText("key", text);
     if (!this.#session || this.#session.isBroken()) {
-      const settings = new Settings(this.stream, this.#options, GROUP_OPTIONS, { usesRedis: false });
+      const settings = new Settings(this.stream, this.#options, GROUP_OPTIONS);
       const log = new ClientLog(this.#options.logger, this.stream);
       this.#session = new Session(checkText("group", this.group), settings, log);
     }
@@ -198,7 +198,7 @@ class Session {
       .request<void>("openGroup", { id: this.#id, group, settings })
       .catch((error: unknown) => {
         void this.close();
-        throw settings.translate(error);
+        throw error;
       });
   }
 

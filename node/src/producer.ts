@@ -77,7 +77,10 @@ export class Producer<T = unknown> implements AsyncDisposable {
   async start(): Promise<void> {
     const { started, sidecar, id } = this.#open();
     await started;
-    await sidecar.waitUntilReady(id, () => this.#isClosed);
+    await sidecar.waitUntilReady(id).catch((error: unknown) => {
+      // `close` may have ended the child before its reply.
+      if (!this.#isClosed) throw error;
+    });
   }
 
   /**
@@ -161,7 +164,6 @@ class Session {
   readonly sidecar: Sidecar;
   readonly id: number;
   readonly started: Promise<void>;
-  readonly #settings: Settings;
   /** Settles when the latest call has been sent. Each one waits for its predecessor. */
   #lastSent: Promise<unknown>;
   #bytesInFlight = 0;
@@ -173,13 +175,12 @@ class Session {
     this.log = log;
     this.sidecar = Sidecar.acquire(log);
     this.id = this.sidecar.nextId();
-    this.#settings = settings;
     closedBeforeExit.add(this);
     this.started = this.sidecar
       .request<void>("produce", { id: this.id, settings })
       .catch((error: unknown) => {
         void this.close();
-        throw settings.translate(error);
+        throw error;
       });
     this.#lastSent = this.started.catch(() => {});
   }
@@ -194,9 +195,7 @@ class Session {
     this.#lastSent = sent.catch(() => {});
     try {
       const { reply } = await sent;
-      return (await reply).map((result) =>
-        "class" in result ? (this.#settings.translate(toError(result)) as PublishError) : result,
-      );
+      return (await reply).map((result) => ("class" in result ? (toError(result) as PublishError) : result));
     } catch (error) {
       if (error instanceof PublishError) return messages.map(() => error);
       throw error;
@@ -227,7 +226,7 @@ class Session {
     const reply = sidecar.request<Reply>("publish", request).catch((cause: unknown) => {
       // The request is longer than a string can be.
       if (cause instanceof RangeError) throw new InvalidMessageError(CALL_TOO_LARGE, { cause });
-      if (!(cause instanceof SidecarError)) throw this.#settings.translate(cause);
+      if (!(cause instanceof SidecarError)) throw cause;
       throw new IndeterminateError(`message may have been published: ${cause.message}`, { cause });
     });
     const free = () => {

@@ -2,12 +2,12 @@
 
 import { spawn } from "node:child_process";
 import { once } from "node:events";
-import { connect, type Socket } from "node:net";
+import type { Socket } from "node:net";
 import { createInterface } from "node:readline";
-import { buffer, text } from "node:stream/consumers";
+import { text } from "node:stream/consumers";
 
 import { findProgram } from "./binary.js";
-import { RscError, StartError } from "./errors.js";
+import { StartError } from "./errors.js";
 
 export interface RunningServers {
   urls: { coordinator: string; redis: string };
@@ -35,25 +35,4 @@ export async function startServers(config: string, redisServer: string | undefin
     await ended;
   };
   return { urls: { coordinator, redis }, stop };
-}
-
-/** Runs a Redis command whose reply consists of integers, strings and lists. */
-export async function callRedis(port: number, ...command: string[]): Promise<unknown> {
-  const socket = connect(port, "127.0.0.1");
-  const parts = command.map((part) => `$${Buffer.byteLength(part)}\r\n${part}\r\n`);
-  socket.write(`*${parts.length}\r\n${parts.join("")}QUIT\r\n`);
-  const reply = await buffer(socket);
-  let position = 0;
-  const readValue = (): unknown => {
-    const line = reply.toString("utf8", position, reply.indexOf("\r\n", position));
-    const number = Number(line.slice(1));
-    position += line.length + 2;
-    if (line.startsWith(":")) return number;
-    if (line.startsWith("*")) return Array.from({ length: number }, readValue);
-    if (!line.startsWith("$")) throw new RscError(`${command[0]} failed: ${line}`);
-    const bytes = reply.subarray(position, position + number);
-    position += number + 2;
-    return bytes;
-  };
-  return readValue();
 }

@@ -1,6 +1,6 @@
-// Turns options and environment variables into the sidecar's flags. The sidecar checks their values.
+// Checks the types of options. The child checks their values, and completes them from the environment.
 
-import { ConfigError, RscError } from "./errors.js";
+import { ConfigError } from "./errors.js";
 import { currentTrust, type Trust } from "./trust.js";
 import { type Duration, type Logger, parseDuration } from "./types.js";
 
@@ -116,11 +116,11 @@ export interface ConsumerOptions extends ConnectionOptions {
   stalledAfter?: Duration;
 }
 
-/** An option of the kind `"switch"` is on by default, and has a flag that turns it off. */
-type Kind = "string" | "number" | "duration" | "switch";
-type Kinds<Options> = Record<Exclude<keyof Options, keyof ConnectionOptions>, Kind>;
+type Kind = "string" | "strings" | "number" | "duration" | "boolean";
+type Kinds<Options> = Record<Exclude<keyof Options, keyof Omit<ConnectionOptions, "commandTimeout">>, Kind>;
 
 export const PRODUCER_OPTIONS: Kinds<ProducerOptions> = {
+  commandTimeout: "duration",
   publishTimeout: "duration",
   maxMessageSize: "number",
 };
@@ -128,6 +128,7 @@ export const PRODUCER_OPTIONS: Kinds<ProducerOptions> = {
 export const GROUP_OPTIONS: Kinds<GroupOptions> = { timeout: "duration" };
 
 export const CONSUMER_OPTIONS: Kinds<ConsumerOptions> = {
+  commandTimeout: "duration",
   concurrency: "number",
   retryFor: "duration",
   maxDeliveries: "number",
@@ -136,7 +137,7 @@ export const CONSUMER_OPTIONS: Kinds<ConsumerOptions> = {
   maxRetryDelay: "duration",
   drainTimeout: "duration",
   handoffWait: "duration",
-  will: "switch",
+  will: "boolean",
   order: "string",
   keyField: "string",
   tenantSeparator: "string",
@@ -150,149 +151,65 @@ export const CONSUMER_OPTIONS: Kinds<ConsumerOptions> = {
 
 const TLS_URL = /(https|rediss|valkeys):/i;
 
-/** The flag of each Redis setting, and its environment variable. */
-const REDIS_SETTINGS: Record<keyof RedisSettings, [flag: string, variable?: string]> = {
-  urls: ["--redis-url", "RSC_REDIS_URL"],
-  mode: ["--redis-mode", "RSC_REDIS_MODE"],
-  sentinelMaster: ["--sentinel-master", "RSC_REDIS_SENTINEL_MASTER"],
-  username: ["--redis-username", "RSC_REDIS_USERNAME"],
-  password: ["--redis-password", "RSC_REDIS_PASSWORD"],
-  passwordFile: ["--redis-password-file", "RSC_REDIS_PASSWORD_FILE"],
-  caFile: ["--redis-ca-file", "RSC_REDIS_CA_FILE"],
-  certificateFile: ["--redis-certificate-file"],
-  keyFile: ["--redis-key-file"],
-  tlsInsecure: ["--redis-tls-insecure"],
+const REDIS_OPTIONS: Record<keyof RedisSettings, Kind> = {
+  urls: "strings",
+  mode: "string",
+  sentinelMaster: "string",
+  username: "string",
+  password: "string",
+  passwordFile: "string",
+  caFile: "string",
+  certificateFile: "string",
+  keyFile: "string",
+  tlsInsecure: "boolean",
 };
 
-const CONNECTION_VARIABLES = [
-  ...["RSC_COORDINATOR", "RSC_COORDINATOR_CA_FILE", "RSC_TOKEN", "RSC_USER", "RSC_PASSWORD"],
-  ...Object.values(REDIS_SETTINGS).flatMap(([, name]) => name ?? []),
-];
-
-/**
- * The settings of one client.
- *
- * Secrets are read from the environment only together with the address that they belong to, so that
- * they are never sent to a server that the caller named.
- */
+/** The settings of one client, as the child expects them. */
 export class Settings {
   readonly stream: string;
-  readonly flags: string[] = [];
-  /** Whether there is no connection setting at all, so that the sidecar uses its default addresses. */
-  readonly usesDefaults: boolean;
-  login?: { username: string; password: string };
+  readonly options: Record<string, string | string[] | boolean> = {};
+  readonly variables = Object.fromEntries(
+    Object.entries(process.env).filter(([name]) => name.startsWith("RSC_")),
+  );
   readonly trust: Trust | undefined;
-  /** The option or variable that each flag stands for. */
-  readonly #names = new Map<string, string>();
 
-  constructor(
-    stream: string,
-    options: ConnectionOptions,
-    kinds: Record<string, Kind>,
-    { usesRedis = true } = {},
-  ) {
+  constructor(stream: string, options: ConnectionOptions, kinds: Record<string, Kind>) {
     this.stream = checkText("stream", stream);
-    const { coordinator, redis, credentials, coordinatorCaFile, logger: _logger, ...others } = options;
-    const allKinds: Record<string, Kind> = usesRedis ? { ...kinds, commandTimeout: "duration" } : kinds;
-    for (const [name, value] of Object.entries(others)) {
-      if (!Object.hasOwn(allKinds, name)) throw new ConfigError(`unknown option ${name}`);
-      const flag = `--${name.replace(/[A-Z]/g, (letter) => `-${letter.toLowerCase()}`)}`;
-      if (allKinds[name] === "switch") this.#setSwitch(flag, name, value);
-      else this.#set(flag, name, value, allKinds[name]);
+    const { redis, credentials, logger: _logger, ...others } = options;
+    this.#add(others, { ...kinds, coordinator: "strings", coordinatorCaFile: "string" });
+    if (typeof redis === "string") this.#add({ redis }, { redis: "string" });
+    else if (redis !== undefined) this.#add(redis, REDIS_OPTIONS, "redis.", ["urls"]);
+    if (credentials !== undefined) {
+      const secret = ["token", "tokenFile"].find((name) => name in credentials);
+      const names = secret ? [secret] : ["username", "password"];
+      this.#add(
+        credentials,
+        Object.fromEntries(names.map((name) => [name, "string"])),
+        "credentials.",
+        names,
+      );
     }
-    // One setting is enough to require all addresses, so that a password never goes to a default address, and
-    // a process that is half configured does not use a local server.
-    const hasOption = [coordinator, redis, credentials, coordinatorCaFile].some(
-      (value) => value !== undefined,
-    );
-    this.usesDefaults = !hasOption && !CONNECTION_VARIABLES.some(variable);
-    if (this.usesDefaults) return;
-    if (coordinator === undefined) {
-      this.#setEach("--coordinator", "RSC_COORDINATOR", requireVariable("RSC_COORDINATOR", "coordinator"));
-      this.#setCredentials(credentials ?? credentialsFromEnvironment());
-    } else {
-      this.#setEach("--coordinator", "coordinator", coordinator);
-      this.#setCredentials(credentials);
-    }
-    if (coordinator === undefined && coordinatorCaFile === undefined) {
-      // Unlike the option, an inherited variable is no mistake beside `http://`.
-      const usesTls = /https:\/\//i.test(variable("RSC_COORDINATOR") ?? "");
-      const caFile = usesTls ? variable("RSC_COORDINATOR_CA_FILE") : undefined;
-      this.#set("--coordinator-ca-file", "RSC_COORDINATOR_CA_FILE", caFile);
-    } else {
-      this.#set("--coordinator-ca-file", "coordinatorCaFile", coordinatorCaFile);
-    }
-    if (usesRedis) this.#setRedis(redis);
-    if (this.flags.some((flag) => TLS_URL.test(flag))) this.trust = currentTrust();
+    if (TLS_URL.test(JSON.stringify([this.options, this.variables]))) this.trust = currentTrust();
   }
 
-  /** Replaces the flags in an error of the sidecar with the names that the application has used. */
-  translate(error: unknown): unknown {
-    if (!(error instanceof RscError)) return error;
-    const rename = (text: string, flag: string) => this.#names.get(flag) ?? text;
-    const message = error.message.replace(/(--[a-z-]+)(?: <\w+>)?/g, rename);
-    if (message === error.message) return error;
-    // A new error, because the stack trace repeats the message.
-    return Object.assign(new (error.constructor as typeof RscError)(message), error);
-  }
-
-  #setCredentials(credentials: Credentials | undefined): void {
-    if (credentials === undefined) return;
-    if ("token" in credentials) {
-      checkOptions(credentials, ["token"], "credentials.");
-      return this.#set("--token", "token", credentials.token);
+  #add(values: object, kinds: Record<string, Kind>, prefix = "", required: string[] = []): void {
+    const options = values as Record<string, unknown>;
+    checkOptions(options, Object.keys(kinds), prefix);
+    for (const [name, kind] of Object.entries(kinds)) {
+      if (options[name] === undefined && !required.includes(name)) continue;
+      this.options[prefix + name] = format(prefix + name, options[name], kind);
     }
-    if ("tokenFile" in credentials) {
-      checkOptions(credentials, ["tokenFile"], "credentials.");
-      return this.#set("--token-file", "tokenFile", credentials.tokenFile);
-    }
-    checkOptions(credentials, ["username", "password"], "credentials.");
-    this.login = {
-      username: checkText("credentials.username", credentials.username),
-      password: checkText("credentials.password", credentials.password),
-    };
-  }
-
-  #setRedis(redis: string | RedisSettings | undefined): void {
-    if (redis === undefined) requireVariable("RSC_REDIS_URL", "redis");
-    const settings: Partial<RedisSettings> = typeof redis === "string" ? { urls: redis } : (redis ?? {});
-    checkOptions(settings, Object.keys(REDIS_SETTINGS) as (keyof RedisSettings)[], "redis.");
-    for (const [setting, [flag, variableName]] of Object.entries(REDIS_SETTINGS)) {
-      const value = settings[setting as keyof RedisSettings];
-      const name = setting === "urls" && typeof redis === "string" ? "redis" : `redis.${setting}`;
-      this.#names.set(flag, name);
-      if (redis === undefined && variableName) this.#set(flag, variableName, variable(variableName));
-      else if (setting === "urls") this.#setEach(flag, name, value);
-      else if (setting !== "tlsInsecure") this.#set(flag, name, value);
-      else if (value === true) this.flags.push(flag);
-    }
-  }
-
-  /** Sets a required flag to one string, or to each of a list. */
-  #setEach(flag: string, name: string, values: unknown): void {
-    const list: unknown[] = [values].flat();
-    if (list.length === 0 || values === "") throw new ConfigError(`${name}: a URL is required`);
-    for (const value of list) this.#set(flag, name, checkText(name, value));
-  }
-
-  #setSwitch(flag: string, name: string, value: unknown): void {
-    if (value !== undefined && typeof value !== "boolean") throw new TypeError(`${name} must be a boolean`);
-    if (value === false) this.flags.push(flag.replace("--", "--no-"));
-  }
-
-  #set(flag: string, name: string, value: unknown, kind: Kind = "string"): void {
-    // Without a CA file, the child trusts what Node trusts.
-    const isNodeTrusted = value === undefined && flag.endsWith("-ca-file");
-    this.#names.set(flag, isNodeTrusted ? "NODE_EXTRA_CA_CERTS" : name);
-    if (value !== undefined) this.flags.push(`${flag}=${format(name, value, kind)}`);
   }
 }
 
-function format(name: string, value: unknown, kind: Kind): string {
+function format(name: string, value: unknown, kind: Kind): string | string[] | boolean {
   if (kind === "string") return checkText(name, value);
+  if (kind === "strings") return [value].flat().map((text) => checkText(name, text));
   if (kind === "duration") return `${checkDuration(name, value)}ms`;
-  if (typeof value !== "number") throw new TypeError(`${name} must be a number`);
-  if (!Number.isSafeInteger(value) || value < 0) throw new ConfigError(`${name}: ${value} is not a count`);
+  if (typeof value !== kind) throw new TypeError(`${name} must be a ${kind}`);
+  if (typeof value === "boolean") return value;
+  if (!Number.isSafeInteger(value) || Number(value) < 0)
+    throw new ConfigError(`${name}: ${value} is not a count`);
   return String(value);
 }
 
@@ -316,22 +233,4 @@ export function checkText(name: string, value: unknown): string {
   if (typeof value !== "string") throw new TypeError(`${name} must be a string`);
   if (!value.isWellFormed()) throw new ConfigError(`${name} is not valid Unicode`);
   return value;
-}
-
-function variable(name: string): string | undefined {
-  return process.env[name] || undefined;
-}
-
-function requireVariable(name: string, option: string): string {
-  const value = variable(name);
-  if (value === undefined) throw new ConfigError(`pass ${option}, or set ${name}`);
-  return value;
-}
-
-function credentialsFromEnvironment(): Credentials | undefined {
-  const token = variable("RSC_TOKEN");
-  if (token !== undefined) return { token };
-  const username = variable("RSC_USER");
-  if (username === undefined) return undefined;
-  return { username, password: requireVariable("RSC_PASSWORD", "credentials") };
 }

@@ -1,10 +1,10 @@
 // Runs `rsc sidecar --child`, which all clients of this process share (ADR 0022).
-// In crates/sidecar/src/child, mod.rs describes its descriptors, and frames.rs the lines in both directions.
+// docs/internals/child-process.md describes its descriptors, and the lines in both directions.
 
 import { type ChildProcess, spawn } from "node:child_process";
 import type { Socket } from "node:net";
 import { setImmediate } from "node:timers";
-import { setImmediate as nextTurn, setTimeout as sleep } from "node:timers/promises";
+import { setImmediate as nextTurn } from "node:timers/promises";
 
 import { findProgram } from "./binary.js";
 import * as errors from "./errors.js";
@@ -14,13 +14,8 @@ import { Outbox } from "./outbox.js";
 import { CAN_HOLD_WILLS, checkRuntime } from "./runtime.js";
 import type { Health } from "./types.js";
 
-/** How long a new client may take to reach its servers and to find its stream. */
-const READY_TIMEOUT_MS = 10_000;
-const READY_POLL_MS = 50;
-/** The child gets these settings with each client instead. */
-const CONNECTION_VARIABLE = /^RSC_(COORDINATOR|REDIS_|TOKEN|USER|PASSWORD)/;
-/** systemd sets these for the descriptors of this process. */
-const SOCKET_VARIABLE = /^LISTEN_/;
+/** The child gets the former with each client instead. systemd sets the latter for the descriptors of this process. */
+const WITHHELD_VARIABLE = /^(RSC|LISTEN)_/;
 const STANDARD_ERROR = 2;
 
 export type Outcome = "done" | { failed: string } | { permanent: string } | { declined: number };
@@ -124,6 +119,8 @@ export class Sidecar {
         resolve(new errors.SidecarError(`the rsc child process ended with ${signal ?? `exit code ${code}`}`));
       });
     }).then((error) => this.#fail(error));
+    const { version } = require("../package.json") as { version: string };
+    this.request("hello", { id: this.nextId(), name: "Node", version }).catch((error) => this.#fail(error));
   }
 
   /** Returns the ID for a request. A client has that of the request that opens it. */
@@ -155,16 +152,9 @@ export class Sidecar {
     return this.request("metrics", { id: this.nextId() });
   }
 
-  /** Waits until a new client is ready or `isCancelled`. Otherwise it rejects with the reason. */
-  async waitUntilReady(client: number, isCancelled: () => boolean): Promise<void> {
-    // Counting the polls leaves out the time for which the event loop is blocked.
-    for (let waited = 0; ; waited += READY_POLL_MS) {
-      const { notReadyReason } = await this.health(client);
-      if (notReadyReason === null || isCancelled()) return;
-      if (this.error) throw this.error;
-      if (waited >= READY_TIMEOUT_MS) throw new errors.StartError(`failed to start: ${notReadyReason}`);
-      await sleep(READY_POLL_MS);
-    }
+  /** Waits until a new client is ready or stopped. After 10 s, it rejects with the reason. */
+  waitUntilReady(client: number): Promise<void> {
+    return this.request("ready", { id: this.nextId(), client });
   }
 
   /** Gives up one {@link acquire}. After the last one, it waits for the child to exit. */
@@ -200,6 +190,7 @@ export class Sidecar {
   }
 
   #fail(error: errors.SidecarError): void {
+    if (this.error) return;
     this.error = error;
     if (this.#clients > 0) {
       const fields = { error: error.message, err: error };
@@ -256,8 +247,7 @@ function isFirstAttempt({ message }: Delivery): boolean {
 }
 
 function spawnChild(program: string): ChildProcess {
-  const isInherited = (name: string) => !CONNECTION_VARIABLE.test(name) && !SOCKET_VARIABLE.test(name);
-  const variables = Object.entries(process.env).filter(([name]) => isInherited(name));
+  const variables = Object.entries(process.env).filter(([name]) => !WITHHELD_VARIABLE.test(name));
   const wills = CAN_HOLD_WILLS ? "pipe" : "ignore";
   return spawn(program, ["sidecar", "--child"], {
     // `LISTEN_FDS` tells the child that it has inherited descriptor 3.

@@ -2,16 +2,16 @@
 
 // Test helpers for any test runner: a message for unit tests, and a private Redis and coordinator.
 
-import { isUtf8 } from "node:buffer";
 import { setTimeout as sleep } from "node:timers/promises";
 
 import { type BatchHandler, Consumer, DEFAULT_MAX_MESSAGES, type Handler } from "./consumer.js";
 import { Declined, RejectedError, RscError } from "./errors.js";
 import { Group } from "./group.js";
-import { type Content, decode, encode, type Key, type Message } from "./message.js";
+import { ClientLog } from "./log.js";
+import { type Content, decode, type Delivery, encode, type Key, type Message } from "./message.js";
 import { Producer, type Published, type PublishOptions } from "./producer.js";
 import { Repeater } from "./repeats.js";
-import { callRedis, type RunningServers, startServers } from "./servers.js";
+import { type RunningServers, startServers } from "./servers.js";
 import {
   checkDuration,
   checkOptions,
@@ -19,29 +19,10 @@ import {
   type GroupOptions,
   type ProducerOptions,
 } from "./settings.js";
+import { Sidecar } from "./sidecar.js";
 import type { Duration } from "./types.js";
 
 const POLL_MS = 10;
-/** The fields of a dead letter that the application has not published. */
-const METADATA =
-  /^rsc-(key|traceparent|tracestate|only-group|original|epoch|stream|id|deliveries|group|error|field-key)$/;
-/** One script, because a handler may publish to a shard that has already been checked. */
-const IS_CONSUMED = `
-local function get(list, name)
-  for i = 1, #list, 2 do if list[i] == name then return list[i + 1] end end
-end
-for _, key in ipairs(redis.call('KEYS', '*')) do
-  if key:match('^(.*):%d+$') == ARGV[1] and redis.call('TYPE', key).ok == 'stream' then
-    local consumed = '0-0'
-    for _, group in ipairs(redis.call('XINFO', 'GROUPS', key)) do
-      if get(group, 'name') == ARGV[2] then
-        consumed = get(group, 'pending') == 0 and get(group, 'last-delivered-id')
-      end
-    end
-    if consumed ~= get(redis.call('XINFO', 'STREAM', key), 'last-generated-id') then return 0 end
-  end
-end
-return 1`;
 
 const PROPERTIES = [
   "signal",
@@ -124,11 +105,7 @@ export class Deployment implements AsyncDisposable {
     });
     const text = await response.text();
     if (!response.ok) throw new RejectedError(`failed to create ${name}: ${text}`);
-    return new Stream<T>(name, group, {
-      urls: this.urls,
-      redisPort: Number(new URL(this.urls.redis).port),
-      clients: this.#clients,
-    });
+    return new Stream<T>(name, group, { urls: this.urls, clients: this.#clients });
   }
 
   /** Closes the clients that its streams have created, then stops the servers. All data is lost. */
@@ -170,7 +147,6 @@ interface Closeable {
 
 interface Servers {
   urls: Deployment["urls"];
-  redisPort: number;
   clients: Closeable[];
 }
 
@@ -233,8 +209,8 @@ class Stream<T = unknown> {
   }
 
   /** Returns whether the group has acknowledged or dead-lettered every message. */
-  async isConsumed(): Promise<boolean> {
-    return (await callRedis(this.#servers.redisPort, "EVAL", IS_CONSUMED, "0", this.name, this.group)) === 1;
+  isConsumed(): Promise<boolean> {
+    return this.#withSidecar((sidecar) => this.#inspect<boolean>(sidecar, "isConsumed"));
   }
 
   /** Waits until {@link isConsumed}, for a consumer that the application runs. Throws at the `timeout`. */
@@ -244,14 +220,27 @@ class Stream<T = unknown> {
 
   /** Returns the group's dead letters, oldest first, with their `deliveryCount` and `lastError`. */
   async deadLetters(): Promise<Message<T>[]> {
-    const entries = await callRedis(
-      this.#servers.redisPort,
-      "XRANGE",
-      `${this.name}:${this.group}:dlq`,
-      "-",
-      "+",
+    const deliveries = await this.#withSidecar((sidecar) =>
+      this.#inspect<Delivery[]>(sidecar, "deadLetters"),
     );
-    return (entries as [unknown, Buffer[]][]).map(([, entry]) => decodeDeadLetter<T>(entry));
+    return deliveries.map((delivery) => decode<T>(delivery, new AbortController()));
+  }
+
+  #inspect<Answer>(sidecar: Sidecar, question: string): Promise<Answer> {
+    const { name: stream, group } = this;
+    return sidecar.request("inspect", {
+      id: sidecar.nextId(),
+      redis: this.#servers.urls.redis,
+      stream,
+      group,
+      question,
+    });
+  }
+
+  async #withSidecar<Result>(use: (sidecar: Sidecar) => Promise<Result>): Promise<Result> {
+    const log = new ClientLog(undefined, this.name);
+    const sidecar = Sidecar.acquire(log);
+    return use(sidecar).finally(() => sidecar.release(log));
   }
 
   /** `run` starts the consumer with a handler that wraps `handler`. */
@@ -286,11 +275,13 @@ class Stream<T = unknown> {
 
   async #wait(timeout: Duration, isCancelled: () => boolean): Promise<boolean> {
     const deadline = performance.now() + checkDuration("timeout", timeout);
-    while (!isCancelled() && performance.now() < deadline) {
-      if (await this.isConsumed()) return true;
-      await sleep(POLL_MS);
-    }
-    return false;
+    return this.#withSidecar(async (sidecar) => {
+      while (!isCancelled() && performance.now() < deadline) {
+        if (await this.#inspect(sidecar, "isConsumed")) return true;
+        await sleep(POLL_MS);
+      }
+      return false;
+    });
   }
 
   #timeoutError(timeout: Duration, cause: unknown): RscError {
@@ -301,21 +292,3 @@ class Stream<T = unknown> {
 }
 
 export type { Stream };
-
-/** Decodes the format under "Message envelope" in the protocol. */
-function decodeDeadLetter<T>(entry: Buffer[]): Message<T> {
-  const fields = new Map<string, string | Buffer>();
-  for (let index = 0; index < entry.length; index += 2) {
-    const value = entry[index + 1]!;
-    fields.set(String(entry[index]), isUtf8(value) ? value.toString() : value);
-  }
-  return createMessage<T>({
-    key: fields.get("rsc-key") ?? fields.get("rsc-field-key") ?? "",
-    fields: Object.fromEntries([...fields].filter(([name]) => !METADATA.test(name))),
-    id: String(fields.get("rsc-id")),
-    shard: Number(String(fields.get("rsc-stream")).split(":").at(-1)),
-    deliveryCount: Number(fields.get("rsc-deliveries")),
-    fencingToken: null,
-    lastError: fields.get("rsc-error")?.toString() ?? null,
-  });
-}
