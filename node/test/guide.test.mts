@@ -14,7 +14,6 @@ import { promisify } from "node:util";
 import type { Handler } from "redis-stream-coordinator";
 import { Deployment } from "redis-stream-coordinator/testing";
 
-import { callRedis } from "../dist/servers.js";
 import { LONG_LEASE, readGroup, readKeyStates, waitFor } from "./support.mjs";
 
 const run = promisify(execFile);
@@ -123,10 +122,10 @@ test("the webhook guide disables a dead endpoint and resends its events", async 
 
   await using deployment = await Deployment.start();
   await deployment.createStream("webhook-events", "dispatch", { shards: 1 });
-  const redisPort = Number(new URL(deployment.urls.redis).port);
   for (const hours of [25, 13, 0]) {
     const id = `${Date.now() - hours * 3_600_000}-0`;
-    await callRedis(redisPort, "XADD", "webhook-events:0", id, "rsc-key", "acme", "data", `${hours}`);
+    const command = ["XADD", "webhook-events:0", id, "rsc-key", "acme", "data", `${hours}`];
+    await run("redis-cli", ["-u", deployment.urls.redis, ...command]);
   }
   const compiled = await readFile("build/guide/webhooks.mjs", "utf8");
   const source = compiled.replace("https://acme.example/hooks", url);

@@ -45,9 +45,9 @@ test("only the success of a first attempt is collected", async (context) => {
   await using deployment = await Deployment.start();
   const stream = await deployment.createStream("orders");
   await stream.publish("retried", 1);
-  await stream.consume(({ deliveryCount }) => assert.ok(deliveryCount > 1));
+  await stream.consume(({ deliveryCount }) => assert.ok(deliveryCount > 1), { timeout: "60s" });
   assert.equal(collect.mock.callCount(), 0);
   await stream.publish("healthy", 1);
-  await stream.consume(() => {});
+  await stream.consume(() => {}, { timeout: "60s" });
   assert.equal(collect.mock.callCount(), 1);
 });

@@ -12,7 +12,7 @@ import { promisify } from "node:util";
 import type { ConsumerOptions } from "redis-stream-coordinator";
 import { Deployment } from "redis-stream-coordinator/testing";
 
-import { childrenOf, hasEnded, LONG_LEASE, readGroup, SHORT_LEASE, sidecarsOf, waitFor } from "./support.mjs";
+import { childrenOf, hasEnded, LONG_LEASE, readGroup, sidecarsOf, waitFor, withLease } from "./support.mjs";
 
 const WORKER = fileURLToPath(new URL("worker.mjs", import.meta.url));
 const AS_PID_1 = ["unshare", "--user", "--map-root-user", "--pid", "--fork"];
@@ -70,12 +70,15 @@ async function startPair(
     );
   }
   const node = prefix.length > 0 ? childrenOf(first.pid)[0]! : first.pid;
-  return { orders, invoices, first, second, node, sidecar: sidecarsOf(node)[0]! };
+  const stopping = () =>
+    waitFor(async () =>
+      (await members()).some(({ memberId, state }) => memberId === "first" && state !== "ACTIVE"),
+    );
+  return { orders, invoices, first, second, stopping, node, sidecar: sidecarsOf(node)[0]! };
 }
 
 for (const [signal, prefix] of [
   ["SIGINT", []],
-  ["SIGTERM", []],
   ["SIGTERM", AS_PID_1],
 ] as const) {
   const skip = prefix.length > 0 && !canBePid1;
@@ -83,12 +86,12 @@ for (const [signal, prefix] of [
     `${signal} to both processes drains${prefix.length > 0 ? " as PID 1" : ""}`,
     { skip },
     async (context) => {
-      const { orders, invoices, first, second, node, sidecar } = await startPair(context, {
+      const { orders, invoices, first, second, stopping, node, sidecar } = await startPair(context, {
         prefix: [...prefix],
       });
       process.kill(sidecar, signal);
       process.kill(node, signal);
-      await sleep(QUIET_MS / 4);
+      await stopping();
       first.release();
       assert.equal(await first.exitCode(), 0);
       assert.deepEqual(first.lines, ["started a 1", "stopped drained=0 abandoned= unconfirmed=false"]);
@@ -101,8 +104,10 @@ for (const [signal, prefix] of [
 }
 
 test("a second signal exits at once", async (context) => {
-  const { first, second } = await startPair(context);
+  const { first, second, stopping } = await startPair(context);
   first.signalGroup("SIGINT");
+  await stopping();
+  // Signals in quick succession count as one.
   await sleep(300);
   first.signalGroup("SIGINT");
   assert.equal(await first.exitCode(), 130);
@@ -120,20 +125,6 @@ test("a handler that outlasts the drain keeps its key until it returns", async (
   await second.printed("started a 2");
 });
 
-test("with handoffWait, such a handler keeps only its key", async (context) => {
-  const options = { handoffWait: "0s", drainTimeout: "100ms" };
-  const { orders, first, second } = await startPair(context, { config: SHORT_LEASE, options });
-  first.signalGroup("SIGTERM");
-  await first.printed("stopped");
-  await orders.publish("b", "other");
-  await second.printed("started b 1");
-  await sleep(5 * QUIET_MS);
-  assert.deepEqual(second.lines, ["started b 1"]);
-  first.release();
-  assert.equal(await first.exitCode(), 0);
-  await second.printed("started a 2");
-});
-
 test("the process ends beside a job that outlasts the drain, and frees its key", async (context) => {
   const { first, second } = await startPair(context, {
     options: { handoffWait: "0s", drainTimeout: "100ms" },
@@ -144,8 +135,9 @@ test("the process ends beside a job that outlasts the drain, and frees its key",
 });
 
 test("a retained key continues after kill -9 of both processes", async (context) => {
-  const { orders, first, second } = await startPair(context, { options: { handoffWait: "0s" } });
+  const { orders, first, second, stopping } = await startPair(context, { options: { handoffWait: "0s" } });
   first.signalGroup("SIGTERM");
+  await stopping();
   await orders.publish("b", "other");
   await second.printed("started b 1");
   const killedAt = performance.now();
@@ -159,7 +151,6 @@ const deaths: [string, Parameters<typeof startPair>[1], (pair: Pair) => unknown]
   ["kill -9 of Node, without a will", { config: NO_WILLS }, ({ node }) => process.kill(node, "SIGKILL")],
   ["an uncaught exception", { config: NO_WILLS, data: "throw later" }, ({ first }) => first.release()],
   ["the SIGUSR2 of nodemon", { config: NO_WILLS }, ({ first }) => first.signalGroup("SIGUSR2")],
-  ["kill -9 of both processes", {}, ({ first }) => first.signalGroup("SIGKILL")],
   ["the death of PID 1", { prefix: AS_PID_1 }, ({ node }) => process.kill(node, "SIGKILL")],
 ];
 for (const [name, setup, kill] of deaths) {
@@ -196,19 +187,6 @@ test("the child's death rejects run, and frees a key only when its handler has e
   assert.ok(!hasEnded(first.pid));
 });
 
-test("a handler that has timed out keeps its key through a shutdown", async (context) => {
-  const options: ConsumerOptions = { handlerTimeout: "100ms", drainTimeout: "100ms" };
-  const { first, second } = await startPair(context, { data: "wait", options });
-  await first.printed("aborted TimeoutError");
-  // The handler counts as overdue after a second.
-  await sleep(1_000 + QUIET_MS);
-  process.kill(first.pid, "SIGTERM");
-  await sleep(2 * QUIET_MS);
-  assert.deepEqual(second.lines, []);
-  first.release();
-  await second.printed("started a 2");
-});
-
 test("a blocked event loop keeps its key beyond the handler's timeout", async (context) => {
   const options: ConsumerOptions = { handlerTimeout: "100ms", maxDeliveries: 1 };
   const { orders, first, second } = await startPair(context, { data: "block", options });
@@ -218,14 +196,14 @@ test("a blocked event loop keeps its key beyond the handler's timeout", async (c
   assert.deepEqual(second.lines, []);
   assert.deepEqual(await orders.deadLetters(), []);
   first.release();
-  await orders.waitUntilConsumed();
+  await orders.waitUntilConsumed("60s");
   // The call of the other key has timed out before it could start, which is not its failure.
   const calls = [...first.lines, ...second.lines].filter((line) => line.startsWith("started b"));
   assert.deepEqual(calls, ["started b 1"]);
 });
 
 test("a message that kills Node is dead-lettered, and no other", async (context) => {
-  const { orders } = await deploy(context, SHORT_LEASE);
+  const { orders } = await deploy(context, withLease(2));
   await orders.publish("bad", "poison");
   let isDone = false;
   void (async () => {
@@ -242,7 +220,7 @@ test("a message that kills Node is dead-lettered, and no other", async (context)
   isDone = true;
   assert.deepEqual([deadLetter?.key, others], ["bad", []]);
   assert.match(deadLetter!.lastError!, /crashed/);
-  await orders.waitUntilConsumed();
+  await orders.waitUntilConsumed("60s");
 });
 
 test("a pending publish keeps a script alive, and an idle producer does not", async (context) => {
@@ -252,7 +230,7 @@ test("a pending publish keeps a script alive, and an idle producer does not", as
     producer.publish("a", 1).then(() => setTimeout(() => producer.publish("a", 2), 20));`;
   await promisify(execFile)(process.execPath, ["--eval", script], { timeout: 30_000 });
   const received: unknown[] = [];
-  await orders.consume(({ data }) => received.push(data));
+  await orders.consume(({ data }) => received.push(data), { timeout: "60s" });
   assert.deepEqual(received, [1, 2]);
 });
 

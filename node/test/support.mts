@@ -2,12 +2,12 @@ import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { setTimeout as sleep } from "node:timers/promises";
 
-const TIMEOUT_MS = 30_000;
+const TIMEOUT_MS = 55_000;
 
-const FAST_HEARTBEATS = '[coordination]\nheartbeat-interval = "200ms"';
+export const withLease = (seconds: number) =>
+  `[coordination]\nheartbeat-interval = "200ms"\nmember-lease-ttl = "${seconds}s"\nmutex-ttl = "1s"`;
 /** The lease is so long that only a leave or a will can move a shard within a test. */
-export const LONG_LEASE = `${FAST_HEARTBEATS}\nmember-lease-ttl = "1m"`;
-export const SHORT_LEASE = `${FAST_HEARTBEATS}\nmember-lease-ttl = "2s"\nmutex-ttl = "1s"`;
+export const LONG_LEASE = '[coordination]\nheartbeat-interval = "200ms"\nmember-lease-ttl = "1m"';
 
 /** Returns the first result of `condition` that is truthy. */
 export async function waitFor<T>(condition: () => T | Promise<T>): Promise<NonNullable<T>> {

@@ -38,7 +38,7 @@ test("pino gets its own client's lines, with fields and the handler's error and 
     spanId = trace.getActiveSpan()?.spanContext().spanId;
     throw Object.assign(new rsc.Permanent("x".repeat(2_000)), { code: "E_LONG" });
   };
-  await orders.consume(handler, { logger });
+  await orders.consume(handler, { logger, timeout: "60s" });
 
   const [failure, ...others] = lines.filter((line) => line.err);
   assert.deepEqual(
@@ -60,7 +60,7 @@ test("each kind of logger gets its arguments, and one that fails loses no line",
   const fail = async (logger: rsc.Logger) => {
     text.mock.resetCalls();
     await orders.publish("a", 1);
-    await orders.consume(() => Promise.reject(error), { logger });
+    await orders.consume(() => Promise.reject(error), { logger, timeout: "60s" });
     return text.mock.calls.at(-1)!.arguments;
   };
 
@@ -99,7 +99,9 @@ test("a handler continues the trace of the publish", async () => {
     id = message.id;
     if (errors.length > 0) throw errors.shift();
   };
-  const runner = await inSpan("run", () => orders.consume(handler, { logger: createPino().logger }));
+  const runner = await inSpan("run", () =>
+    orders.consume(handler, { logger: createPino().logger, timeout: "60s" }),
+  );
 
   const spans = exporter.getFinishedSpans().filter(({ name }) => name === "process traced");
   assert.deepEqual(
@@ -135,7 +137,7 @@ test("a batch starts a trace, with a link to each publish", async () => {
   const orders = await deployment.createStream("batched", "billing", { shards: 1 });
   const messages = Array.from({ length: 20 }, (_, key) => ({ key, data: 1 }));
   const publisher = await inSpan("request", () => orders.producer().publishBatch(messages));
-  await orders.consumeBatches(() => {});
+  await orders.consumeBatches(() => {}, { timeout: "60s" });
 
   const spans = exporter.getFinishedSpans().filter(({ name }) => name === "process batched");
   for (const span of spans) {

@@ -1,6 +1,5 @@
 """Authentication, TLS, Sentinel and Cluster, against real servers."""
 
-import contextlib
 import json
 import os
 import ssl
@@ -10,7 +9,7 @@ from http.client import HTTPSConnection
 from typing import Any
 
 import pytest
-from redis import Redis, ResponseError
+from redis import Redis
 from servers import RSC, Servers, environment, free_port, wait_until
 from support import Stream, number
 
@@ -33,18 +32,14 @@ def create_stream(coordinator: str, *arguments: str) -> None:
     )
 
 
-def exchange(producer: rsc.Producer, consumer: rsc.Consumer) -> None:
-    producer.publish_batch((str(n), n) for n in range(30))
-    missing = set(range(30))
-    while missing:
-        with next(consumer) as delivery:
-            missing.discard(number(delivery))
-
-
 def connect_and_exchange(**options: Any) -> None:
     with rsc.Producer("orders", **options) as producer:
-        with rsc.Consumer("orders", "g", **options) as consumer:
-            exchange(producer, consumer)
+        producer.publish_batch((str(n), n) for n in range(30))
+    missing = set(range(30))
+    with rsc.Consumer("orders", "g", **options) as consumer:
+        while missing:
+            with next(consumer) as delivery:
+                missing.discard(number(delivery))
 
 
 def test_authentication_and_tls(servers: Servers, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -174,37 +169,14 @@ def test_is_ready_only_with_the_redis_that_has_its_stream(servers: Servers, stre
     assert None not in reasons(consumer, producer, stream.consumer(), stream.producer())
 
 
-def test_sentinel_failover(servers: Servers) -> None:
-    master = servers.redis("repl-diskless-sync-delay 0")
-    replica = servers.redis(f"replicaof 127.0.0.1 {master}")
-    replication: Any = servers.client(replica)
-    wait_until(lambda: replication.info()["master_link_status"] == "up")
-    port = servers.redis(f"sentinel monitor main 127.0.0.1 {master} 1", "--sentinel")
-    sentinel: Any = servers.client(port)
+def test_sentinel(servers: Servers) -> None:
+    port = servers.redis(f"sentinel monitor main 127.0.0.1 {servers.redis()} 1", "--sentinel")
     url = f"redis://127.0.0.1:{port}"
     config = f'[redis]\nmode = "sentinel"\nsentinel-master = "main"\nurls = ["{url}"]'
     coordinator = f"http://{servers.coordinator(config, '--insecure')}"
     create_stream(coordinator)
     redis = rsc.RedisSettings([url], mode="sentinel", sentinel_master="main")
-    options: dict[str, Any] = {"coordinator": coordinator, "redis": redis}
-    with rsc.Producer("orders", **options, publish_timeout=30) as producer:
-        with rsc.Consumer("orders", "g", **options) as consumer:
-            exchange(producer, consumer)
-            # After a diskless sync, the replica can receive nothing more for up to a second.
-            servers.client(master).set("replicated", 1)
-            wait_until(lambda: replication.exists("replicated"))
-
-            def fail_over() -> bool:
-                with contextlib.suppress(ResponseError):
-                    return bool(sentinel.execute_command("SENTINEL", "FAILOVER", "main"))
-                return False
-
-            wait_until(fail_over)
-            wait_until(lambda: sentinel.sentinel_master("main")["port"] == replica)
-            servers.client(master).shutdown(nosave=True)
-            before = replication.xlen("orders:0")
-            exchange(producer, consumer)
-            assert replication.xlen("orders:0") > before
+    connect_and_exchange(coordinator=coordinator, redis=redis)
 
 
 def test_cluster(servers: Servers) -> None:

@@ -1,16 +1,12 @@
 """What the clients do without options."""
 
-import asyncio
 import contextlib
 import os
 import socket
-import threading
 from collections.abc import Callable
 from typing import Any
 
 import pytest
-from servers import http, wait_until
-from support import Stream, running
 
 import rsc
 
@@ -26,36 +22,6 @@ def no_variables(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in list(os.environ):
         if name.startswith("RSC_") and not name.startswith("RSC_TEST_"):
             monkeypatch.delenv(name)
-
-
-@pytest.mark.parametrize("kind", ["consumer", "async_consumer"])
-@pytest.mark.parametrize(("batch", "expected"), [(None, 16), (1, 1)])
-def test_runs_sixteen_messages_or_one_batch(
-    stream: Stream, kind: str, batch: int | None, expected: int
-) -> None:
-    started: list[object] = []
-    may_return = threading.Event()
-
-    def handle(argument: object) -> None:
-        started.append(argument)
-        may_return.wait(30)
-
-    async def handle_async(argument: object) -> None:
-        started.append(argument)
-        while not may_return.is_set():
-            await asyncio.sleep(0.01)
-
-    def reported_concurrency() -> list[int]:
-        url = stream.api.replace("/streams/", "/monitoring/streams/")
-        members = http(f"{url}/groups/{stream.group}/members")["members"]
-        return [member["runtimeMaxConcurrency"] for member in members]
-
-    stream.publish([str(key) for key in range(20)])
-    handler = handle if kind == "consumer" else handle_async
-    with running(getattr(stream, kind)(concurrency=None), handler, batch):
-        wait_until(lambda: len(started) >= expected and reported_concurrency() == [expected])
-        assert len(started) == expected
-        may_return.set()
 
 
 @pytest.mark.parametrize("client", CLIENTS)

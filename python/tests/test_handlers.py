@@ -1,7 +1,6 @@
-"""Handlers and callbacks: order, retries, dead letters, timeouts and lost shards."""
+"""What is particular to Python's handlers and callbacks. The conformance suite has the rest."""
 
 import asyncio
-import contextlib
 import contextvars
 import ctypes
 import functools
@@ -9,9 +8,7 @@ import logging
 import math
 import threading
 import time
-from collections import defaultdict
 from collections.abc import Callable, Iterator
-from datetime import timedelta
 from typing import Any
 
 import pytest
@@ -27,37 +24,6 @@ def as_kind(kind: str, function: Callable[[Any], None]) -> Any:
         function(argument)
 
     return function if kind == "consumer" else asynchronous
-
-
-@pytest.mark.parametrize("batch", [None, 20])
-def test_keeps_key_order_through_retries(
-    new_stream: Callable[..., Stream], kind: str, batch: int | None
-) -> None:
-    stream = new_stream(shards=3)
-    stream.publish([f"k{n % 7}" for n in range(300)])
-    handled: defaultdict[str | None, list[int]] = defaultdict(list)
-
-    def handle(argument: Any) -> None:
-        messages = argument if batch else [argument]
-        if any(number(it) % 50 == 0 and it.delivery_count < 3 for it in messages):
-            raise ValueError("not yet")
-        for message in messages:
-            handled[message.key].append(number(message))
-
-    with running(getattr(stream, kind)(concurrency=4), as_kind(kind, handle), batch) as report:
-        wait_until(stream.is_consumed)
-    assert handled == {f"k{key}": list(range(key, 300, 7)) for key in range(7)}
-    assert report.result() == rsc.StopReport([0, 1, 2], [], [], False)
-
-
-def test_runs_different_keys_in_parallel(stream: Stream) -> None:
-    stream.publish("abc")
-    barrier, async_barrier = threading.Barrier(3), asyncio.Barrier(3)
-    with running(stream.consumer(concurrency=3), lambda _: barrier.wait(30)):
-        wait_until(stream.is_consumed)
-    stream.publish("abc")
-    with running(stream.async_consumer(concurrency=3), lambda _: async_barrier.wait()):
-        wait_until(stream.is_consumed)
 
 
 def test_acknowledges_after_a_handled_task_group_failure(stream: Stream) -> None:
@@ -146,30 +112,6 @@ def test_finds_a_permanent_error_in_the_chain(stream: Stream) -> None:
     assert sorted(letter[b"data"] for letter in stream.dead_letters()) == [b"0", b"1"]
 
 
-def test_dead_letters_only_the_faulty_messages_of_a_batch(stream: Stream, kind: str) -> None:
-    stream.publish("abcdefghij")
-    handled: list[int] = []
-    declines = [1, 2, 3]
-
-    def handle(messages: list[rsc.Message]) -> None:
-        numbers = [number(message) for message in messages]
-        if 7 in numbers:
-            raise ValueError("bad \ud800")
-        if 8 in numbers:
-            raise rsc.Permanent from KeyError("amount")
-        if 9 in numbers and declines:
-            raise rsc.Declined(declines.pop())
-        handled.extend(numbers)
-
-    with running(getattr(stream, kind)(max_deliveries=2), as_kind(kind, handle), 10):
-        wait_until(stream.is_consumed)
-    assert sorted(handled) == [0, 1, 2, 3, 4, 5, 6, 9]
-    letters = {it[b"data"]: set(it.values()) for it in stream.dead_letters()}
-    assert letters.keys() == {b"7", b"8"}
-    assert {b"2", rb"ValueError: bad \ud800"} <= letters[b"7"]
-    assert {b"1", b"rsc.errors.Permanent; caused by KeyError: 'amount'"} <= letters[b"8"]
-
-
 def test_hands_off_only_after_on_revoked(new_stream: Callable[..., Stream], kind: str) -> None:
     stream = new_stream(shards=2)
     events: list[tuple[str, rsc.Shard]] = []
@@ -211,82 +153,6 @@ def test_keeps_its_lease_while_a_handler_holds_the_gil(
     assert seen == [(True, 1, seen[0][2])] * 2 and not lost
 
 
-def test_lost_handler_is_not_acknowledged_and_blocks_its_key_in_the_process(
-    new_stream: Callable[..., Stream], caplog: pytest.LogCaptureFixture
-) -> None:
-    stream = new_stream(lease=SHORT_LEASE)
-    stream.publish("a")
-    calls: list[rsc.Message] = []
-    lost: list[rsc.Shard] = []
-    resume = threading.Event()
-
-    def handle(message: rsc.Message) -> None:
-        calls.append(message)
-        if len(calls) == 1:
-            resume.wait(60)
-
-    first = stream.consumer(concurrency=4, on_lost=lost.append)
-    with running(first, handle):
-        wait_until(lambda: calls)
-        assert calls[0].is_current
-        stream.evict(first.member_id)
-        wait_until(lambda: lost)
-        assert not calls[0].is_current
-        with running(stream.consumer(), handle):
-            # The new owner gets past the blocked key, which is first in the shard.
-            stream.publish("b")
-            wait_until(lambda: len(calls) > 1)
-            assert [call.key for call in calls] == ["a", "b"]
-            resume.set()
-            wait_until(stream.is_consumed)
-    assert [call.key for call in calls] == ["a", "b", "a"]
-    assert f"acknowledgement rejected stream={stream.name} group=g" in caplog.text
-
-
-def test_handler_that_returns_after_the_drain_timeout_is_not_acknowledged(stream: Stream) -> None:
-    stream.publish("a")
-    consumer = stream.consumer(drain_timeout=0.1)
-
-    def handle(message: rsc.Message) -> None:
-        consumer.close()
-        wait_until(lambda: not message.is_current)
-
-    assert consumer.run(handle).abandoned == [0]
-    assert stream.pending() == 1
-
-
-def test_slow_synchronous_handler_fails_once_it_returns(stream: Stream) -> None:
-    stream.publish("a")
-    errors: list[str | None] = []
-
-    def handle(message: rsc.Message) -> None:
-        if message.delivery_count == 1:
-            wait_until(lambda: not message.is_current)
-            time.sleep(0.2)
-        errors.append(message.last_error)
-
-    with running(stream.consumer(handler_timeout=0.5, concurrency=2), handle):
-        wait_until(stream.is_consumed)
-    assert errors == [None, "timed out after 500ms"]
-
-
-def test_declined_message_returns_after_its_delay(stream: Stream, kind: str) -> None:
-    stream.publish("aab")
-    calls: list[tuple[int, int]] = []
-    times: list[float] = []
-
-    def handle(message: rsc.Message) -> None:
-        calls.append((number(message), message.delivery_count))
-        times.append(time.monotonic())
-        if len(calls) == 1:
-            raise rsc.Declined(timedelta(seconds=0.5))
-
-    with running(getattr(stream, kind)(max_deliveries=1), as_kind(kind, handle)):
-        wait_until(stream.is_consumed)
-    assert calls == [(0, 1), (2, 1), (0, 1), (1, 1)]
-    assert times[2] - times[0] >= 0.5
-
-
 def test_endless_delay_does_not_hold_up_a_shutdown(stream: Stream) -> None:
     stream.publish("a")
     consumer = stream.consumer()
@@ -300,41 +166,16 @@ def test_endless_delay_does_not_hold_up_a_shutdown(stream: Stream) -> None:
 
 
 class Hanging:
-    """A handler that hangs on keys that start with `hang`, and ignores cancellation."""
+    """A handler that hangs on the key `hang`, and ignores cancellation."""
 
     def __init__(self) -> None:
         self.calls: list[str | None] = []
         self.resume = threading.Event()
 
-    def handler(self, kind: str) -> Any:
-        return self._handle if kind == "consumer" else self._handle_async
-
-    def _must_hang(self, message: rsc.Message) -> bool:
+    def handle(self, message: rsc.Message) -> None:
         self.calls.append(message.key)
-        return (message.key or "").startswith("hang")
-
-    def _handle(self, message: rsc.Message) -> None:
-        if self._must_hang(message):
+        if message.key == "hang":
             self.resume.wait(60)
-
-    async def _handle_async(self, message: rsc.Message) -> None:
-        must_hang = self._must_hang(message)
-        while must_hang and not self.resume.is_set():
-            with contextlib.suppress(asyncio.CancelledError):
-                await asyncio.sleep(0.02)
-
-
-def test_hung_handler_delays_only_its_key(stream: Stream, kind: str) -> None:
-    stream.publish(["hang", "hang", "a"])
-    hanging = Hanging()
-
-    with running(getattr(stream, kind)(handler_timeout=0.2), hanging.handler(kind)):
-        wait_until(lambda: "a" in hanging.calls)
-        wait_until(lambda: stream.key_states() == {"hang": "OVERDUE"})
-        assert hanging.calls == ["hang", "a"]
-        hanging.resume.set()
-        wait_until(stream.is_consumed)
-    assert hanging.calls == ["hang", "a", "hang", "hang"]
 
 
 def test_replaces_a_hung_handler_once_a_thread_can_be_started(
@@ -349,7 +190,7 @@ def test_replaces_a_hung_handler_once_a_thread_can_be_started(
     def handle(message: rsc.Message) -> None:
         if not hanging.calls:
             monkeypatch.setattr(threading.Thread, "start", refuse)
-        hanging.handler("consumer")(message)
+        hanging.handle(message)
 
     with running(stream.consumer(handler_timeout=0.2), handle):
         wait_until(lambda: "failed to start a thread" in caplog.text)
@@ -359,25 +200,8 @@ def test_replaces_a_hung_handler_once_a_thread_can_be_started(
         wait_until(stream.is_consumed)
 
 
-def test_handoff_waits_for_a_handler_only_within_its_timeout(
-    new_stream: Callable[..., Stream], kind: str
-) -> None:
-    stream = new_stream(shards=2)
-    stream.publish([f"hang-{index}" for index in range(16)])
-    hanging = Hanging()
-    consumer = getattr(stream, kind)(concurrency=16, handler_timeout=3, drain_timeout=0.1)
-    started = time.monotonic()
-
-    with running(consumer, hanging.handler(kind)):
-        wait_until(lambda: len(hanging.calls) == 16)
-        with stream.consumer() as successor:
-            wait_until(lambda: successor.owned_shards)
-            assert time.monotonic() - started >= 3
-        hanging.resume.set()
-
-
 def test_hung_handler_does_not_keep_its_consumer_from_rejoining(
-    new_stream: Callable[..., Stream],
+    new_stream: Callable[..., Stream], caplog: pytest.LogCaptureFixture
 ) -> None:
     stream = new_stream(lease=SHORT_LEASE)
     stream.publish(["hang"])
@@ -385,7 +209,7 @@ def test_hung_handler_does_not_keep_its_consumer_from_rejoining(
     lost: list[rsc.Shard] = []
     consumer = stream.consumer(on_lost=lost.append)
 
-    with running(consumer, hanging.handler("consumer")):
+    with running(consumer, hanging.handle):
         wait_until(lambda: hanging.calls)
         stream.evict(consumer.member_id)
         wait_until(lambda: lost)
@@ -396,29 +220,18 @@ def test_hung_handler_does_not_keep_its_consumer_from_rejoining(
         assert not health.is_ok and "hung handlers: 1" in health.description
         hanging.resume.set()
         wait_until(stream.is_consumed)
+    assert hanging.calls == ["hang", "a", "hang"]
+    wait_until(lambda: f"acknowledgement rejected stream={stream.name} group=g" in caplog.text)
 
 
-@pytest.mark.parametrize("cause", ["timeout", "loss"])
-def test_cancels_an_async_handler(new_stream: Callable[..., Stream], cause: str) -> None:
-    stream = new_stream(lease=SHORT_LEASE)
+def test_cancelled_error_of_a_handler_is_a_failure(stream: Stream) -> None:
     stream.publish("a")
-    events: list[str] = []
 
-    async def handle(message: rsc.Message) -> None:
-        events.append("called")
-        if len(events) == 1:
-            if cause == "loss":
-                stream.evict(message.member_id)
-            try:
-                await asyncio.Event().wait()
-            except asyncio.CancelledError:
-                events.append("suppressed")
-        elif len(events) == 3:
-            raise asyncio.CancelledError
+    async def handle(_: rsc.Message) -> None:
+        raise asyncio.CancelledError
 
-    with running(stream.async_consumer(handler_timeout=0.5 if cause == "timeout" else 100), handle):
-        wait_until(stream.is_consumed)
-    assert events == ["called", "suppressed", "called", "called"]
+    with running(stream.async_consumer(max_deliveries=2), handle):
+        wait_until(stream.dead_letters)
 
 
 def test_cancelling_run_finishes_the_running_handler(stream: Stream) -> None:
@@ -512,21 +325,6 @@ def test_run_all_stops_the_other_consumers_before_it_raises(
         else:
             asyncio.run(rsc.async_run_all(handlers, max_messages=10))
     assert healthy.is_consumed() and healthy.has_left("m")
-
-
-def test_key_field_isolates_the_keys_of_another_producer(stream: Stream) -> None:
-    for n, key in enumerate(["bad", "bad", "good"]):
-        stream.redis.xadd(f"{stream.name}:0", {"key": key, "data": n})
-    calls: set[tuple[str | None, int]] = set()
-
-    def handle(message: rsc.Message) -> None:
-        calls.add((message.key, number(message)))
-        if message.key == "bad":
-            raise ValueError
-
-    with running(stream.consumer(key_field="key"), handle):
-        wait_until(lambda: len(calls) > 1)
-    assert calls == {("bad", 0), ("good", 2)}
 
 
 def test_status_is_behind_only_for_the_tenant_that_floods_a_key_field(stream: Stream) -> None:

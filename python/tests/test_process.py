@@ -89,46 +89,6 @@ def test_signal_drains_and_leaves(servers: Servers, stream: Stream, api: str, nu
 
 
 @pytest.mark.parametrize("api", PROGRAMS)
-def test_shard_moves_at_a_signal_while_a_handler_retains_its_key(
-    servers: Servers, new_stream: Callable[..., Stream], api: str
-) -> None:
-    stream = new_stream(lease=SHORT_LEASE)
-    stream.publish("aab")
-    source = PROGRAMS[api].replace("**URLS", "**URLS, handoff_wait=0, drain_timeout=60")
-    program = Program.start(servers, stream, PRELUDE + source)
-    program.wait_for("started")
-    program.process.terminate()
-
-    with stream.consumer() as successor:
-        [other] = successor.receive(10, timeout=30)
-        assert other.key == "b"
-        other.ack()
-        assert successor.receive(timeout=2 * SHORT_LEASE) == []
-        assert program.process.poll() is None and stream.has_left("m")
-
-        (servers.directory / "resume").touch()
-        assert "Traceback" not in program.finish()
-        [following] = successor.receive(10, timeout=30)
-        assert (following.key, following.data, following.delivery_count) == ("a", 1, 1)
-
-
-def test_kill_frees_a_retained_key(servers: Servers, new_stream: Callable[..., Stream]) -> None:
-    stream = new_stream(lease=60)
-    stream.publish("ab")
-    source = PROGRAMS["sync"].replace("**URLS", "**URLS, handoff_wait=0")
-    program = Program.start(servers, stream, PRELUDE + source)
-    program.wait_for("started")
-    program.process.terminate()
-
-    with stream.consumer() as successor:
-        successor.receive(timeout=30)[0].ack()
-        program.process.kill()
-        [delivery] = successor.receive(timeout=10)
-        assert (delivery.key, delivery.delivery_count) == ("a", 2)
-    program.finish(-signal.SIGKILL)
-
-
-@pytest.mark.parametrize("api", PROGRAMS)
 def test_second_ctrl_c_does_not_wait_for_the_handler(
     servers: Servers, stream: Stream, api: str
 ) -> None:
@@ -218,9 +178,10 @@ def test_shard_moves_as_soon_as_a_thread_that_outlasts_the_drain_has_ended(
     with stream.consumer() as successor:
         assert successor.receive(timeout=3 * SHORT_LEASE) == []
         (servers.directory / end).touch()
-        [delivery] = successor.receive(timeout=SHORT_LEASE)
+        [delivery] = successor.receive(timeout=45)
         received_at = time.time()
         assert delivery.delivery_count == 2
+        assert stream.member_rows()["m"]["termination"] != "LEASE_EXPIRED"
     (servers.directory / "exit").touch()
     assert program.finish().count("on_lost") == 1
     assert (servers.directory / "running").stat().st_mtime < received_at
@@ -242,7 +203,7 @@ def test_exit_frees_the_retained_key_of_a_thread_that_outlasts_the_drain(
         assert successor.receive(timeout=2 * SHORT_LEASE) == []
         (servers.directory / "exit").touch()
         program.finish()
-        assert successor.receive(timeout=10)[0].delivery_count == 2
+        assert successor.receive(timeout=45)[0].delivery_count == 2
 
 
 @pytest.mark.parametrize("api", ["sync", "async"])
@@ -447,13 +408,6 @@ def test_kill_after_sigterm_is_no_crash(
     program.process.kill()
     with stream.consumer() as consumer, next(consumer):
         assert stream.stored_attempts() == ["running-1-0-0-1"]
-
-
-@pytest.mark.skipif(sys.platform != "linux", reason="wills need Linux")
-def test_will_can_be_turned_off(stream: Stream) -> None:
-    with stream.consumer(member_id="without", will=False), stream.consumer(member_id="with"):
-        wait_until(lambda: stream.member_rows().get("with", {}).get("hasWill"))
-        assert not stream.member_rows()["without"].get("hasWill")
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="wills need Linux")

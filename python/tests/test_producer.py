@@ -41,31 +41,16 @@ def test_round_trips_text_and_binary_data(stream: Stream) -> None:
     assert copy[b"\xff"] == b"\xfe" and copy.items() <= original.items()
 
 
-def test_raises_typed_publish_errors(stream: Stream) -> None:
+def test_batch_error_can_be_pickled_and_a_closed_producer_raises(stream: Stream) -> None:
     with stream.producer(max_message_size=100) as producer:
-        for fields in {}, {"rsc-key": "x"}, {"n": "x" * 101}, {"n": [math.nan]}:
-            with pytest.raises(rsc.InvalidMessageError) as invalid:
-                producer.publish("a", fields=fields)
-            assert not invalid.value.is_retryable
         with pytest.raises(rsc.BatchPublishError) as batch:
-            producer.publish_batch([("a", 0), ("a", {"n": "x" * 101})])
+            producer.publish_batch([("a", 0), ("a", "x" * 101)])
         assert producer.publish_batch([]) == []
-        stream.redis.config_set("maxmemory", 1)
-        try:
-            with pytest.raises(rsc.OutOfMemoryError) as full:
-                producer.publish("a", 1)
-        finally:
-            stream.redis.config_set("maxmemory", 0)
-        assert full.value.is_retryable
     error = pickle.loads(pickle.dumps(batch.value))
     assert [type(result) for result in error.results] == [rsc.Published, rsc.InvalidMessageError]
     assert not error.is_retryable and error.may_be_published
     with pytest.raises(rsc.ProducerClosedError):
         producer.publish("a", 0)
-    unreachable = stream.producer(redis=f"redis://127.0.0.1:{free_port()}", publish_timeout=0.1)
-    with unreachable, pytest.raises(rsc.UnavailableError) as unavailable:
-        unreachable.publish("a", 0)
-    assert unavailable.value.is_retryable and not unavailable.value.may_be_published
 
 
 def test_starts_again_after_a_failed_start(urls: tuple[str, str], new_stream: Any) -> None:
@@ -163,9 +148,7 @@ def test_rejects_messages_of_the_wrong_type(key: Any, fields: Any) -> None:
         rsc.Producer("orders", **URLS).publish(key, fields=fields)
 
 
-def test_reads_secrets_from_the_environment_only_with_their_address(
-    stream: Stream, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_reads_and_checks_the_environment(stream: Stream, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RSC_COORDINATOR", f"{URLS['coordinator']},{stream.urls['coordinator']}")
     monkeypatch.setenv("RSC_REDIS_URL", stream.urls["redis"])
     with rsc.Producer(stream.name) as producer:
@@ -177,8 +160,6 @@ def test_reads_secrets_from_the_environment_only_with_their_address(
             rsc.Producer(stream.name)
 
     monkeypatch.setenv("RSC_USER", "app")
-    monkeypatch.setenv("RSC_REDIS_USERNAME", "app")
-    monkeypatch.setenv("RSC_REDIS_PASSWORD", "wrong")
     with pytest.raises(rsc.ConfigError, match="RSC_PASSWORD"):
         rsc.Producer(stream.name)
     with stream.producer() as producer:

@@ -11,6 +11,8 @@
 
 mod ca_rotation;
 mod cli;
+#[cfg(target_os = "linux")]
+mod conformance;
 mod consumer;
 mod credentials;
 #[cfg(target_os = "linux")]

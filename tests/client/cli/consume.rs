@@ -82,32 +82,6 @@ async fn back_to_back_signals_count_as_one() {
 }
 
 #[tokio::test]
-async fn kill_does_not_dead_letter_prefetched_messages() {
-    let fixture = Fixture::with_lease(1, 2_000).await;
-    add_messages(&fixture.redis, 1, 0..20).await;
-    let dead_letter_args = ["--max-deliveries", "1", "--member-id", "c"];
-    let mut consumer = fixture.consume(&[&dead_letter_args[..], &["--handler-delay", "10m"]].concat());
-    wait_until("one is being handled, the others are prefetched", async || {
-        let pending = pending_entries(&fixture.redis, 0).await;
-        fixture.events("delivered").len() == 1
-            && pending.len() == 20
-            && pending.iter().filter(|(_, owner, _)| owner.ends_with(":running")).count() == 1
-    })
-    .await;
-    consumer.signal(Signal::KILL);
-    consumer.wait().await;
-    let mut consumer = fixture.consume(&dead_letter_args);
-    wait_until("nothing is pending", async || pending_entries(&fixture.redis, 0).await.is_empty()).await;
-    consumer.signal(Signal::TERM);
-    consumer.wait().await;
-    // One crash does not show that the running message was its cause, so that gets another delivery.
-    let handled = fixture.events("handled");
-    let deliveries: Vec<u64> = handled.iter().map(|line| line["deliveries"].as_u64().unwrap()).collect();
-    assert_eq!(deliveries, [&[2][..], &[1; 19]].concat());
-    assert_eq!(fixture.redis.command::<i64>(&["XLEN", "orders:g:dlq"]).await, 0);
-}
-
-#[tokio::test]
 async fn count_limit_does_not_dead_letter_declined_messages() {
     let fixture = Fixture::new(4).await;
     add_messages(&fixture.redis, 4, 0..80).await;

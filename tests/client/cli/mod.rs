@@ -4,6 +4,7 @@
 mod blocked_log;
 #[cfg(target_os = "linux")]
 mod blocked_stderr;
+mod child;
 mod connection;
 mod consume;
 mod environment;

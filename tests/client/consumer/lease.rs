@@ -1,8 +1,6 @@
 //! A consumer reads only while it has a lease, and keeps the lease through short failures.
 
 use std::io;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use rsc_client::Credentials;
@@ -118,46 +116,6 @@ async fn handler_outliving_lease_is_not_acked_and_delays_rejoin() {
     assert!(matches!(log.all().last(), Some(ConsumerEvent::Delivered { deliveries: 2, .. })));
     consumer.stop().await;
     daemon.kill();
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn lost_shard_cancels_handler_and_redelivers() {
-    let (redis, daemon, stream, log) = setup_with(1, short_lease).await;
-    add_message(&redis, 0, 1).await;
-    let (seen, ended) = (log.clone(), Arc::new(AtomicBool::new(false)));
-    let outlived = Arc::clone(&ended);
-    let network = Proxy::start(daemon.port());
-    let (sender, mut receiver) = tokio::sync::mpsc::unbounded_channel();
-    let consumer = consumer_builder_at(network.http_url(), &redis, &log, "a")
-        .start(move |message: Message| {
-            let (seen, outlived, sender) = (seen.clone(), Arc::clone(&outlived), sender.clone());
-            async move {
-                seen.record_delivery(&message);
-                if message.delivery_count() == 1 {
-                    let watched = message.clone();
-                    tokio::spawn(async move {
-                        watched.lost().await;
-                        let _ = sender.send(watched.is_current());
-                    });
-                    tokio::time::sleep(Duration::from_secs(600)).await;
-                    outlived.store(true, Ordering::Relaxed);
-                }
-                Ok::<(), BoxError>(())
-            }
-        })
-        .await
-        .unwrap();
-    log.wait_for_messages(1).await;
-    network.set_partitioned(true);
-    assert_eq!(receiver.recv().await, Some(false), "spawned tasks are notified");
-    network.set_partitioned(false);
-    wait_until("the message is redelivered and acknowledged", async || {
-        log.numbers() == [1, 1] && pending_entries(&redis, 0).await.is_empty()
-    })
-    .await;
-    assert!(!ended.load(Ordering::Relaxed));
-    assert_eq!(stream.api.group(stream.group()).await.shard_count, 1);
-    consumer.stop().await;
 }
 
 /// A log that blocks its thread for this long at the line that announces the drain of shard 0.

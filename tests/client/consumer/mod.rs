@@ -4,7 +4,6 @@ mod connections;
 mod exactly_once;
 mod failed_tasks;
 mod failover;
-mod fairness;
 mod full_redis;
 mod handoff;
 mod key_operations;
@@ -22,8 +21,6 @@ mod regrant;
 mod resizes;
 mod resources;
 mod retries;
-#[cfg(target_os = "linux")]
-mod sigterm;
 mod skip;
 mod stop;
 mod suspension;

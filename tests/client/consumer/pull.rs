@@ -1,6 +1,6 @@
 //! The pull API.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rsc_client::consumer::{Declined, Delivery, Permanent, Receiver};
 use rsc_testkit::{Proxy, wait_until};
@@ -116,25 +116,4 @@ async fn keys_that_are_declined_together_come_back_separately() {
     let mut found: Vec<_> = first.iter().chain(&second).map(number_and_count).collect();
     found.sort_unstable();
     assert_eq!(found, [(0, 1), (1, 1)]);
-}
-
-#[tokio::test]
-async fn declined_message_waits_uncounted_and_delays_only_its_key() {
-    let (redis, daemon, _stream, log) = setup(1).await;
-    add_keyed(&redis, ["a", "a", "b"]).await;
-    let subscribe =
-        async |id| consumer_builder(&daemon, &redis, &log, id).max_deliveries(1).subscribe().await.unwrap();
-    let receiver = subscribe("a").await;
-    let mut first = receive(&receiver, &[(0, 1), (2, 1)]).await;
-    let declined_at = Instant::now();
-    first.remove(0).fail(Declined::after(ms(400)));
-    first.remove(0).ack().unwrap();
-    let again = receive(&receiver, &[(0, 1)]).await.remove(0);
-    assert!(declined_at.elapsed() >= ms(400));
-    again.fail(Declined::after(Duration::MAX));
-    assert_eq!(receiver.consumer().stop().await.drained, [0]);
-
-    let receiver = subscribe("b").await;
-    receive(&receiver, &[(0, 1)]).await.remove(0).ack().unwrap();
-    receive(&receiver, &[(1, 1)]).await.remove(0).ack().unwrap();
 }

@@ -1,79 +1,14 @@
 //! Message ordering, redelivery and dead letters.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use rsc_client::consumer::{BoxError, Message};
-use rsc_protocol::FencingToken;
 use rsc_testkit::wait_until;
 
 use crate::support::{
-    ConsumerEvent, EventLog, add_message, add_messages, add_with_distinct_keys, consumer_builder,
-    failing_handler, gated_handler, ms, pending_entries, recording_handler, setup, setup_with, short_lease,
-    wait_until_acked,
+    ConsumerEvent, add_message, add_messages, add_with_distinct_keys, consumer_builder, failing_handler,
+    gated_handler, ms, pending_entries, recording_handler, setup, setup_with, short_lease, wait_until_acked,
 };
-
-/// Returns the delivered message numbers of each shard, in delivery order.
-fn by_shard(log: &EventLog) -> BTreeMap<String, Vec<u64>> {
-    let mut found = BTreeMap::<String, Vec<u64>>::new();
-    for event in log.all() {
-        if let ConsumerEvent::Delivered { stream, number, .. } = event {
-            found.entry(stream).or_default().push(number);
-        }
-    }
-    found
-}
-
-#[tokio::test]
-async fn delivers_once_and_in_order_across_rebalances() {
-    let (redis, daemon, stream, log) = setup(4).await;
-    add_messages(&redis, 4, 0..2_000).await;
-    let a = consumer_builder(&daemon, &redis, &log, "a")
-        .concurrency(2)
-        .start(recording_handler(&log))
-        .await
-        .unwrap();
-    log.wait_for_messages(500).await;
-    let b = consumer_builder(&daemon, &redis, &log, "b")
-        .concurrency(2)
-        .start(recording_handler(&log))
-        .await
-        .unwrap();
-    add_messages(&redis, 4, 2_000..4_000).await;
-    wait_until("both have two shards", async || a.owned_shards().len() == 2 && b.owned_shards().len() == 2)
-        .await;
-    add_messages(&redis, 4, 4_000..6_000).await;
-    log.wait_for_messages(5_000).await;
-    let stopped = a.stop().await;
-    assert_eq!((stopped.drained.len(), stopped.abandoned.len()), (2, 0));
-    wait_until("b owns all shards", async || b.owned_shards() == [0, 1, 2, 3]).await;
-    log.wait_for_messages(6_000).await;
-    wait_until_acked(&redis, 4).await;
-    assert_eq!(b.stop().await.drained, [0, 1, 2, 3]);
-    for (shard, numbers) in by_shard(&log) {
-        assert!(numbers.is_sorted(), "{shard}: {numbers:?}");
-    }
-    let mut all = log.numbers();
-    all.sort_unstable();
-    assert_eq!(all, (0..6_000).collect::<Vec<_>>(), "no duplicates");
-    // Each shard alternates between assigned and revoked, with an increasing fencing token.
-    let mut open = BTreeMap::<u32, FencingToken>::new();
-    let mut last = BTreeMap::<u32, FencingToken>::new();
-    for event in log.all() {
-        match event {
-            ConsumerEvent::Assigned { shard, fencing, .. } => {
-                assert_eq!(open.insert(shard, fencing), None, "shard {shard} has two readers");
-                assert!(last.insert(shard, fencing).is_none_or(|before| before < fencing));
-            }
-            ConsumerEvent::Revoked { shard, .. } => assert!(open.remove(&shard).is_some()),
-            ConsumerEvent::Lost { shard, .. } => panic!("shard {shard} was lost"),
-            ConsumerEvent::Delivered { .. } => {}
-        }
-    }
-    assert!(open.is_empty());
-    let members = stream.api.get("/coord/v1/monitoring/streams/orders/groups/g/members").await.success();
-    assert!(members["members"].as_array().unwrap().iter().all(|row| row["state"] == "EXPIRED"), "{members}");
-}
 
 #[tokio::test]
 async fn retries_errors_panics_and_undecodable_messages_without_blocking_other_keys() {

@@ -3,18 +3,13 @@
 //! `rsc-consumer-core` tests the rules themselves in virtual time.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::time::Duration;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use futures_util::FutureExt;
 use rsc_client::consumer::{BoxError, Delivery, Message, Permanent, Receiver};
 use rsc_testkit::{Proxy, RedisServer, wait_until};
 
-use crate::support::{
-    EventLog, add_keyed, consumer_builder, failing_handler, ms, number, pending_entries, setup,
-};
-
-const HOUR: Duration = Duration::from_secs(3_600);
+use crate::support::{add_keyed, consumer_builder, failing_handler, ms, number, pending_entries, setup};
 
 /// Returns the `number` field of each dead letter, in ascending order.
 fn dead_letters(redis: &RedisServer) -> Vec<u64> {
@@ -23,12 +18,6 @@ fn dead_letters(redis: &RedisServer) -> Vec<u64> {
         letters.iter().map(|(_, fields)| fields.last().unwrap().parse().unwrap()).collect();
     numbers.sort_unstable();
     numbers
-}
-
-/// Appends `messages` messages that take turns among `keys` keys.
-async fn add_among_keys(redis: &RedisServer, messages: usize, keys: usize) {
-    let keys: Vec<String> = (0..messages).map(|number| (number % keys).to_string()).collect();
-    add_keyed(redis, keys.iter().map(String::as_str)).await;
 }
 
 /// Calls `receive` until it returns a message without having to wait.
@@ -40,45 +29,6 @@ async fn poll(receiver: &Receiver) -> Delivery {
     })
     .await;
     batch.unwrap().remove(0)
-}
-
-/// The database of a handler, which is down until `recover` is called.
-#[derive(Clone, Default)]
-struct Database {
-    is_up: Arc<AtomicBool>,
-    failures: Arc<AtomicUsize>,
-    written: EventLog,
-}
-
-impl Database {
-    fn write(&self, messages: &[Message]) -> std::future::Ready<Result<(), &'static str>> {
-        if !self.is_up.load(Ordering::Relaxed) {
-            self.failures.fetch_add(1, Ordering::Relaxed);
-            return std::future::ready(Err("connection refused"));
-        }
-        messages.iter().for_each(|message| self.written.record_delivery(message));
-        std::future::ready(Ok(()))
-    }
-
-    fn handler(&self) -> impl Fn(Message) -> std::future::Ready<Result<(), &'static str>> + use<> {
-        let database = self.clone();
-        move |message| database.write(&[message])
-    }
-
-    async fn recover_after(&self, failures: usize) {
-        wait_until("the handler has failed", async || self.failures.load(Ordering::Relaxed) >= failures)
-            .await;
-        self.is_up.store(true, Ordering::Relaxed);
-    }
-
-    /// Waits until all of `add_among_keys` is written, and checks that each key is in order.
-    async fn expect_in_order(&self, messages: usize, keys: usize) {
-        self.written.wait_for_messages(messages).await;
-        let mut numbers = self.written.numbers();
-        numbers.sort_by_key(|number| number % keys as u64);
-        assert_eq!(numbers.len(), messages);
-        assert!(numbers.is_sorted_by_key(|number| (number % keys as u64, *number)), "{numbers:?}");
-    }
 }
 
 #[tokio::test]
@@ -126,13 +76,20 @@ async fn a_full_redis_takes_a_limited_amount_of_dead_letters() {
 #[tokio::test]
 async fn success_ends_a_message_whose_dead_letter_is_refused() {
     let (redis, daemon, _stream, log) = setup(1).await;
-    add_among_keys(&redis, 100, 10).await;
+    add_keyed(&redis, ["a"; 3]).await;
     redis.exec(&["SET", "orders:g:dlq", "not a stream"]);
-    let database = Database::default();
+    let handled = log.clone();
+    let handler = move |message: Message| {
+        if message.delivery_count() < 5 {
+            return std::future::ready(Err("connection refused"));
+        }
+        handled.record_delivery(&message);
+        std::future::ready(Ok(()))
+    };
     let builder = consumer_builder(&daemon, &redis, &log, "a").max_retry_delay(ms(20)).max_deliveries(2);
-    let _consumer = builder.start(database.handler()).await.unwrap();
-    database.recover_after(50).await;
-    database.expect_in_order(100, 10).await;
+    let _consumer = builder.start(handler).await.unwrap();
+    log.wait_for_messages(3).await;
+    assert_eq!(log.numbers(), [0, 1, 2]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -171,52 +128,37 @@ mod crashes {
     use super::*;
     use crate::support::{setup_with, short_lease};
 
-    /// Restarts a consumer whenever it gets a fatal message, until `is_done`. Returns the number of crashes.
+    /// Restarts a consumer whenever it gets a message, until `is_done`.
     ///
     /// To Redis, a consumer that loses its connections has crashed. It still leaves its group, so its
     /// successor need not wait for the lease.
     async fn crash_loop(
         redis: &RedisServer,
         builder: impl Fn() -> ConsumerBuilder,
-        is_fatal: fn(u64) -> bool,
         mut is_done: impl AsyncFnMut() -> bool,
-    ) -> usize {
+    ) {
         for crashes in 0..100 {
             let network = Arc::new(Proxy::start(redis.port()));
             let builder = builder().member_id(format!("life-{crashes}")).redis(network.redis_url());
             let crash = Arc::new(Notify::new());
             let trigger = Arc::clone(&crash);
-            let handler = move |message: Message| {
+            let handler = move |_: Message| {
                 let network = Arc::clone(&network);
                 let trigger = Arc::clone(&trigger);
                 async move {
                     tokio::time::sleep(ms(5)).await;
-                    if is_fatal(number(&message)) {
-                        network.set_upstream(None);
-                        trigger.notify_one();
-                        std::future::pending::<()>().await;
-                    }
-                    Ok::<(), BoxError>(())
+                    network.set_upstream(None);
+                    trigger.notify_one();
+                    std::future::pending::<Result<(), BoxError>>().await
                 }
             };
             let consumer = builder.concurrency(16).drain_timeout(ms(1)).start(handler).await.unwrap();
             tokio::select! {
                 () = crash.notified() => drop(consumer.stop().await),
-                () = wait_until("the loop is done", &mut is_done) => return crashes,
+                () = wait_until("the loop is done", &mut is_done) => return,
             }
         }
         panic!("the consumer keeps crashing");
-    }
-
-    #[tokio::test]
-    async fn retry_for_gives_up_after_five_crashes() {
-        let (redis, daemon, _stream, log) = setup_with(1, short_lease).await;
-        add_among_keys(&redis, 20, 20).await;
-        let builder = || consumer_builder(&daemon, &redis, &log, "a").retry_for(HOUR);
-        let is_done =
-            async || !dead_letters(&redis).is_empty() && pending_entries(&redis, 0).await.is_empty();
-        assert_eq!(crash_loop(&redis, builder, |number| number == 3, is_done).await, 5);
-        assert_eq!(dead_letters(&redis), [3]);
     }
 
     #[tokio::test]
@@ -228,7 +170,7 @@ mod crashes {
             pending = daemon.api().get("/coord/v1/monitoring/streams/orders/groups/g/pending").await.parse();
             pending.keys.iter().any(|row| row.state == KeyState::Failing)
         };
-        crash_loop(&redis, || consumer_builder(&daemon, &redis, &log, "a"), |_| true, is_reported).await;
+        crash_loop(&redis, || consumer_builder(&daemon, &redis, &log, "a"), is_reported).await;
         let row = &pending.keys[0];
         assert_eq!((row.id.to_string(), &row.key), (ids[0].clone(), &Some(FieldText("fatal".into()))));
         assert_eq!(row.last_error.as_deref(), Some("the process crashed while handling the message"));

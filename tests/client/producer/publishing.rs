@@ -41,39 +41,6 @@ async fn publish(producer: &Producer, number: u64) -> Result<Published, PublishE
     producer.publish_fields(format!("key-{number}"), [("number", number.to_string())]).await
 }
 
-#[tokio::test]
-async fn routes_by_key_in_order() {
-    let redis = RedisServer::start();
-    let daemon = Daemon::redis(&redis).start();
-    stream(&daemon, 4).await;
-    let producer = builder(&daemon.url(), &redis).start().await.unwrap();
-    assert_eq!(producer.health().shard_count, Some(4));
-    assert!(producer.health().can_route());
-    let one = publish(&producer, 0).await.unwrap();
-    let batch = (1..100).map(|number: u64| {
-        // Use five keys, so that each has several messages in the batch.
-        Message::new(format!("key-{}", number % 5)).field("number", number.to_string())
-    });
-    let many = producer.publish_batch(batch.collect()).await;
-    let mut expected = vec![(one.stream_key.clone(), one.id, 0)];
-    for (number, published) in (1..).zip(many) {
-        let Published { shard, stream_key, id, .. } = published.unwrap();
-        assert_eq!(Some(shard), shard_of(format!("key-{}", number % 5).as_bytes(), 4));
-        assert_eq!(stream_key, format!("orders:{shard}"));
-        expected.push((stream_key, id, number));
-    }
-    let mut found = entries(&redis, 4).await;
-    // Messages with the same key keep their batch order.
-    let mut last: HashMap<(String, u64), u64> = HashMap::new();
-    for (key, _, number) in found.iter().filter(|(_, _, number)| *number > 0) {
-        let before = last.insert((key.clone(), number % 5), *number);
-        assert!(before < Some(*number), "{number} comes after {before:?}");
-    }
-    found.sort();
-    expected.sort();
-    assert_eq!(found, expected);
-}
-
 /// Publishes until stopped. Returns the successes and the failures.
 async fn run(
     producer: Producer,

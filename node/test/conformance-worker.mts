@@ -1,0 +1,109 @@
+// The worker of the conformance suite (docs/internals/conformance.md).
+
+import { existsSync } from "node:fs";
+import { createInterface } from "node:readline";
+import { setTimeout as sleep } from "node:timers/promises";
+
+import * as rsc from "redis-stream-coordinator";
+
+const log = (line: object) => console.log(JSON.stringify(line));
+const encode = (bytes: Uint8Array) => Buffer.from(bytes).toString("base64");
+const decode = (text: string) => Buffer.from(text, "base64");
+let calls = 0;
+
+function mapValues<T, U>(
+  values: Record<string, T>,
+  convert: (value: T, name: string) => U,
+): Record<string, U> {
+  return Object.fromEntries(Object.entries(values).map(([name, value]) => [name, convert(value, name)]));
+}
+
+function describe({ id, keyBytes, data, fields, deliveryCount, lastError, traceparent }: rsc.Message) {
+  return {
+    id,
+    key: encode(keyBytes!),
+    data,
+    fields: mapValues(fields, encode),
+    deliveryCount,
+    lastError,
+    traceparent,
+  };
+}
+
+async function followAction(message: rsc.Message): Promise<void> {
+  const action = "action" in message.fields ? JSON.parse(message.text("action")) : {};
+  const { waitMs = 0, gate = "", times = Infinity, isStubborn, outcome } = action;
+  const isDue = () => message.deliveryCount <= times && !existsSync(gate);
+  const deadline = performance.now() + waitMs;
+  while (isDue() && performance.now() < deadline && (isStubborn || !message.signal.aborted)) await sleep(20);
+  if (!isDue() || !outcome) return;
+  if (outcome === "permanent") throw new Error("cannot bill", { cause: new rsc.Permanent("no account") });
+  throw outcome === "declined" ? new rsc.Declined("300ms") : new Error("out of stock \ud800");
+}
+
+async function handle(messages: rsc.Message[]): Promise<void> {
+  const call = calls++;
+  let end = "threw";
+  log({ started: { call, messages: messages.map(describe) } });
+  try {
+    for (const message of messages) await followAction(message);
+    end = messages[0]!.signal.aborted ? "cancelled" : "returned";
+  } finally {
+    log({ ended: { call, end } });
+  }
+}
+
+async function execute(command: any): Promise<unknown> {
+  const { stream = "orders", group = "g", batches, traceparent } = command;
+  const withUnit = (value: unknown, name: string) =>
+    /(timeout|delay|wait)$/i.test(name) ? `${value}ms` : value;
+  const options = mapValues(command.options ?? {}, withUnit);
+  if (command.command === "consume") {
+    const consumer = new rsc.Consumer(stream, group, options);
+    const running = batches
+      ? consumer.runBatches(handle, batches)
+      : consumer.run((message) => handle([message]));
+    const { drained, abandoned } = await running;
+    return { drained, abandoned };
+  }
+  if (command.command === "publish") {
+    await using producer = new rsc.Producer(stream, options);
+    const convert = ({ key, data, fields }: any) => ({
+      key: decode(key),
+      data,
+      fields: mapValues(fields, decode),
+    });
+    const [first, ...others] = command.messages.map(convert);
+    if (others.length > 0) return await producer.publishBatch([first, ...others]);
+    return [await producer.publish(first.key, first.data, { fields: first.fields, traceparent })];
+  }
+  await using client = new rsc.Group(stream, group, options);
+  const key = decode(command.key);
+  switch (command.command) {
+    case "status": {
+      const { state, waiting, attempts, nextAttemptAt } = await client.keyStatus(key);
+      return { state, waiting, attempts, hasNextAttempt: nextAttemptAt instanceof Date };
+    }
+    case "retry":
+      return (await client.retry(key)).count;
+    case "skip":
+      return (await client.skip(key, { backlog: true, cancel: command.cancel })).count;
+    case "deadLetters":
+      return (await client.deadLetters(key)).map(describe);
+    default:
+      return await client.redrive(key);
+  }
+}
+
+function describeError(error: rsc.PublishError): object {
+  if (!(error instanceof rsc.BatchPublishError))
+    return { class: error.name, isRetryable: error.isRetryable ?? false };
+  return { results: error.results.map((result) => (result instanceof Error ? result.name : null)) };
+}
+
+for await (const line of createInterface(process.stdin)) {
+  const command = JSON.parse(line);
+  log({ reply: await execute(command).catch(describeError) });
+  if (command.command === "consume") break;
+}
+process.stdin.destroy();

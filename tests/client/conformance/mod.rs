@@ -1,0 +1,103 @@
+//! The behaviour that every client library has in common (`docs/internals/conformance.md`).
+//!
+//! The scenarios hold all assertions. Each language supplies a worker, which runs commands and logs its
+//! handler calls.
+
+mod consuming;
+mod fixture;
+mod operating;
+mod rust_worker;
+mod worker;
+
+use self::fixture::Fixture;
+use self::rust_worker::Mistake;
+use self::worker::Language;
+
+/// Defines a module with a test for each scenario, and for the further ones that are listed.
+macro_rules! suite {
+    ($(#[$attribute:meta])? $module:ident, $language:expr $(, $file:ident::$further:ident)*) => {
+        mod $module {
+            use super::*;
+
+            suite!(@tests [$(#[$attribute])?] $language,
+                consuming::keys_stay_in_order_through_retries,
+                consuming::concurrency_limits_the_calls,
+                consuming::outcome_decides_what_happens_to_a_message,
+                consuming::timeout_cancels_the_handler,
+                consuming::lost_shard_cancels_the_handler,
+                consuming::failed_batch_dead_letters_only_the_faulty_message,
+                consuming::batch_per_key_has_the_waiting_messages_of_one_key,
+                consuming::tenant_leaves_handlers_for_the_others,
+                consuming::shutdown_waits_for_handlers_until_the_drain_ends,
+                consuming::with_handoff_wait_a_job_keeps_only_its_key,
+                consuming::keys_continue_at_once_after_a_crash,
+                operating::bytes_arrive_exactly,
+                operating::failed_message_stops_only_its_key_in_a_batch,
+                operating::group_acts_on_one_key,
+                operating::skip_cancels_the_handler,
+                operating::errors_have_their_classes,
+                operating::password_of_the_environment_goes_only_to_its_address
+                $(, $file::$further)*
+            );
+        }
+    };
+    (@tests $attribute:tt $language:expr, $($file:ident::$scenario:ident),*) => {
+        $(suite!(@test $attribute $language, $file::$scenario);)*
+    };
+    (@test [$($attribute:tt)*] $language:expr, $file:ident::$scenario:ident) => {
+        #[tokio::test]
+        $($attribute)*
+        async fn $scenario() {
+            $file::$scenario($language).await;
+        }
+    };
+}
+
+// A Rust handler cannot go on after its cancellation, because its future is dropped.
+suite!(rust, Language::Rust(None));
+
+mod with_python {
+    use super::*;
+
+    suite!(
+        #[ignore = "needs the Python package: scripts/python verify"]
+        threads,
+        Language::Python("sync"),
+        consuming::handler_that_goes_on_after_its_timeout_keeps_only_its_key
+    );
+    suite!(
+        #[ignore = "needs the Python package: scripts/python verify"]
+        asyncio,
+        Language::Python("async"),
+        consuming::handler_that_goes_on_after_its_timeout_keeps_only_its_key
+    );
+}
+
+suite!(
+    #[ignore = "needs the Node package: scripts/node test"]
+    with_node,
+    Language::Node,
+    consuming::handler_that_goes_on_after_its_timeout_keeps_only_its_key
+);
+
+mod wrong_worker {
+    use super::*;
+
+    #[tokio::test]
+    #[should_panic(expected = "the handler was not cancelled")]
+    async fn that_ignores_a_cancellation_is_caught() {
+        consuming::timeout_cancels_the_handler(Language::Rust(Some(Mistake::IgnoresCancellation))).await;
+    }
+
+    #[tokio::test]
+    #[should_panic(expected = "two calls have run one key at once")]
+    async fn that_overlaps_a_key_is_caught() {
+        consuming::keys_stay_in_order_through_retries(Language::Rust(Some(Mistake::OverlapsKeys))).await;
+    }
+
+    #[tokio::test]
+    #[should_panic(expected = "the bytes have changed")]
+    async fn that_changes_bytes_is_caught() {
+        operating::bytes_arrive_exactly(Language::Rust(Some(Mistake::ChangesBytes))).await;
+    }
+}
