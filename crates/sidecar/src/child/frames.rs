@@ -70,7 +70,7 @@ pub(super) enum Request {
     Ready { id: u64, client: u64 },
     /// Asks a question of a test helper.
     Inspect(Inspection),
-    /// Answers an [`Event::Ping`], with the time on a clock of the parent.
+    /// Answers an [`Event::Ping`], with the milliseconds on a monotonic clock of the parent.
     Pong { at: i64 },
     /// Asks for the metrics of all clients, in the text format of Prometheus.
     Metrics { id: u64 },
@@ -154,9 +154,9 @@ pub(super) enum Event<'a> {
         call: u64,
         client: u64,
         deliveries: Vec<Delivery<'a>>,
-        /// The time in the last [`Request::Pong`]. The call is not abandoned until 20 s after that.
+        /// The time on the clock of [`Request::Pong`] from which the call's shard may have moved.
         #[serde(skip_serializing_if = "Option::is_none")]
-        pong_at: Option<i64>,
+        start_by: Option<i64>,
     },
     Ping,
     /// Asks a handler to stop. Unless the call has ended, [`Request::Aborted`] answers.

@@ -42,7 +42,7 @@ use self::consumer::Control;
 use self::frames::{Batches, Event, Failure, Greeting, Hello, Publish, Request};
 use self::group::Operation;
 use self::options::{OptionNames, Resolved};
-use self::parent::{Output, Parent};
+use self::parent::{Output, PING_INTERVAL, Parent};
 use self::settings::Settings;
 use self::wills::SharedWills;
 
@@ -56,7 +56,6 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 /// about it arrives, which may be at the debug level.
 const LOG_FILTER: &str = "warn,rsc_client=debug,rsc_redis=debug";
 const READ_BUFFER_BYTES: usize = 64 << 10;
-const PING_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a new client may take to reach its servers and to find its stream.
 const READY_TIMEOUT: Duration = Duration::from_secs(10);
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(20);

@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use rsc_client::consumer::{BoxError, Declined, Interrupted, Message};
@@ -17,6 +18,7 @@ const WRITE_BUFFER_BYTES: usize = 64 << 10;
 /// A parent that has answered none of this many pings is frozen. Counting them leaves out the time for which this
 /// process was stopped too.
 const MAX_UNANSWERED_PINGS: u32 = 20;
+pub(super) const PING_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) type Output = Box<dyn AsyncWrite + Send + Unpin>;
 
@@ -35,8 +37,23 @@ pub(super) struct Parent {
 #[derive(Clone, Copy, Default)]
 struct Pings {
     unanswered: u32,
-    /// The time in the last answer, on the parent's clock.
-    pong_at: Option<i64>,
+    last_pong: Option<Pong>,
+}
+
+#[derive(Clone, Copy)]
+struct Pong {
+    /// In milliseconds on the parent's clock.
+    sent_at: i64,
+    received_at: Instant,
+}
+
+impl Pong {
+    /// Returns a time on the parent's clock until which neither its silence nor the lease can move a shard.
+    fn start_by(self, lease_remaining: Duration) -> i64 {
+        let lease_end = self.received_at.elapsed().saturating_add(lease_remaining);
+        let safe_for = lease_end.min(PING_INTERVAL * MAX_UNANSWERED_PINGS);
+        self.sent_at.saturating_add(i64::try_from(safe_for.as_millis()).unwrap_or(0))
+    }
 }
 
 struct CallSenders {
@@ -72,7 +89,8 @@ impl Parent {
     }
 
     pub(super) fn note_pong(&self, at: i64) {
-        *self.pings.lock() = Pings { unanswered: 0, pong_at: Some(at) };
+        let last_pong = Some(Pong { sent_at: at, received_at: Instant::now() });
+        *self.pings.lock() = Pings { unanswered: 0, last_pong };
     }
 
     /// Ends the calls of a frozen parent. It learns of that when it reads on.
@@ -98,8 +116,10 @@ impl Parent {
         }
         let id = self.next_call.fetch_add(1, Ordering::Relaxed);
         let deliveries = messages.iter().map(Delivery::new).collect();
-        let pong_at = self.pings.lock().pong_at;
-        let line = serde_json::to_vec(&Event::Call { call: id, client, deliveries, pong_at })?;
+        let last_pong = self.pings.lock().last_pong;
+        let start_by =
+            last_pong.zip(messages.first()).map(|(pong, first)| pong.start_by(first.lease_remaining()));
+        let line = serde_json::to_vec(&Event::Call { call: id, client, deliveries, start_by })?;
         if line.len() > MAX_LINE_BYTES {
             return Err(format!(
                 "the message has {} bytes as JSON, which is too large for {}",
