@@ -76,6 +76,7 @@ chaos: redis ## Kill and pause real processes (CHAOS_KILLS, CHAOS_FAILOVERS, CHA
 MESSAGES ?= 10000000
 ROUNDS ?= 10
 delivery: redis ## Account for every message through crashes and random operations (MESSAGES, ROUNDS, TEST_SEED)
+	scripts/java build
 	MESSAGES=$(MESSAGES) ROUNDS=$(ROUNDS) $(CARGO) test --locked --release --test client -- \
 	  --ignored --nocapture --test-threads 1 delivery::crashes::long_run delivery::operations::long_run
 

@@ -52,7 +52,7 @@ def test_environment_has_no_compiler():
 
 
 def test_checksums_match():
-    files = [path for path in RELEASE.iterdir() if path.suffix != ".sha256"]
+    files = [path for path in RELEASE.glob("*.*") if path.suffix != ".sha256"]
     # The archive, two wheels, and the Node package with the one for its binary.
     assert len(files) == 5
     for file in files:

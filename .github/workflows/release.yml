@@ -35,6 +35,10 @@ jobs:
       - uses: actions/setup-node@v4.4.0
         with:
           node-version: "20"
+      - uses: actions/setup-java@v4.7.1
+        with:
+          distribution: temurin
+          java-version: "17"
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
       - if: runner.os == 'Linux'
         run: sudo scripts/install-tools redis
@@ -42,6 +46,8 @@ jobs:
         run: brew install redis
       - run: scripts/release
       - run: make release-test
+      - run: tar -czf "maven-$RUNNER_OS-$RUNNER_ARCH.tar.gz" maven && rm -r maven
+        working-directory: target/release-archives
       # The main Node package is the same for all platforms, so only one job uploads it.
       - if: matrix.runner != 'ubuntu-24.04'
         run: find target/release-archives -regex '.*/redis-stream-coordinator-[0-9].*\.tgz.*' -delete

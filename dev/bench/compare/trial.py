@@ -26,6 +26,7 @@ from pathlib import Path
 from rsc.testing import Deployment
 
 HERE = Path(__file__).resolve().parent
+JAVA_BUILD = HERE.parents[2] / "java/client/target"
 SHARDS = 12
 PUBLISH_BATCH = 500
 PUBLISH_TIMEOUT = 120
@@ -46,8 +47,13 @@ class Contender:
     concurrency: int = 64
     # Empty for a consumer without tenants.
     tenant_separator: str = ""
+    # Whether the worker is the one in Java, which only reports its progress.
+    consumes_in_java: bool = False
 
     def command(self, role: str) -> list[str | Path]:
+        if self.consumes_in_java and role == "consume":
+            parts = (str(JAVA_BUILD / part) for part in ("classes", "test-classes", "dependency/*"))
+            return ["java", "-cp", ":".join(parts), "dev.rsc.BenchmarkWorker"]
         if self.node_packages:
             return ["node", HERE / "application.mjs", self.system, role, self.node_packages]
         return [sys.executable, HERE / "application.py", self.system, role]

@@ -201,3 +201,34 @@ pub(super) async fn keys_continue_at_once_after_a_crash(language: Language) {
     assert_eq!(second.deliveries(), [(0, 2), (1, 1)]);
     fixture.wait_for_member("second", "hasWill", false).await;
 }
+
+pub(super) async fn keys_continue_at_once_if_only_the_parent_is_killed(language: Language) {
+    let fixture = Fixture::start(language, 1).await;
+    fixture.publish([("a", fixture.job())]).await;
+    let first = fixture.consume(json!({}));
+    first.wait_for_calls(1).await;
+    first.signal_parent(Signal::KILL);
+    let second = fixture.consume(json!({}));
+    second.wait_until_handled(1).await;
+    assert_eq!(second.deliveries(), [(0, 2)]);
+}
+
+pub(super) async fn frozen_parent_loses_its_keys_and_starts_no_old_call(language: Language) {
+    let fixture = Fixture::start(language, 1).await;
+    fixture.publish([("running", fixture.job())]).await;
+    let first = fixture.consume(json!({}));
+    first.wait_for_calls(1).await;
+    first.signal_parent(Signal::STOP);
+    // Their calls wait in the pipe.
+    fixture.publish((0..10).map(|key| (key.to_string(), json!({})))).await;
+    let mut second = fixture.consume(json!({}));
+    second.wait_until_handled(11).await;
+    second.signal(Signal::TERM);
+    second.wait_for_exit().await;
+
+    first.signal_parent(Signal::CONT);
+    first.expect_cancellation().await;
+    fixture.publish([("running", json!({}))]).await;
+    first.wait_until_handled(1).await;
+    assert_eq!(first.deliveries(), [(0, 1), (0, 1)]);
+}

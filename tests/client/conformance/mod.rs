@@ -80,6 +80,15 @@ suite!(
     consuming::handler_that_goes_on_after_its_timeout_keeps_only_its_key
 );
 
+suite!(
+    #[ignore = "needs the Java library: scripts/java verify"]
+    with_java,
+    Language::Java,
+    consuming::handler_that_goes_on_after_its_timeout_keeps_only_its_key,
+    consuming::keys_continue_at_once_if_only_the_parent_is_killed,
+    consuming::frozen_parent_loses_its_keys_and_starts_no_old_call
+);
+
 mod wrong_worker {
     use super::*;
 

@@ -10,11 +10,12 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use parking_lot::Mutex;
 use rsc_testkit::{rsc_path, wait_until};
-use rustix::process::{Pid, Signal, kill_process_group};
+use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use serde::Deserialize;
 use serde_json::Value;
 
 use super::rust_worker::{self, Mistake};
+use crate::delivery::harness::java_worker;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Language {
@@ -22,6 +23,7 @@ pub(super) enum Language {
     /// With the API `sync` or `async`.
     Python(&'static str),
     Node,
+    Java,
 }
 
 /// A message as a handler has received it. Its key and its fields are in Base64.
@@ -89,6 +91,7 @@ impl Language {
                 command.args(["python/tests/conformance_worker.py", api]);
                 command
             }
+            Language::Java => java_worker("ConformanceWorker"),
             Language::Node => {
                 let mut command = Command::new("node");
                 command.arg("node/build/conformance-worker.mjs");
@@ -196,6 +199,11 @@ impl Worker {
     /// Signals the worker and its child process, as a terminal or systemd does.
     pub(super) fn signal(&self, signal: Signal) {
         kill_process_group(Pid::from_child(&self.process), signal).unwrap();
+    }
+
+    /// Signals the worker, but not its child process.
+    pub(super) fn signal_parent(&self, signal: Signal) {
+        kill_process(Pid::from_child(&self.process), signal).unwrap();
     }
 
     pub(super) async fn wait_for_exit(&mut self) {

@@ -3,7 +3,7 @@
 mod blocked_key;
 mod coordinator_update;
 mod crashes;
-mod harness;
+pub(crate) mod harness;
 mod operations;
 mod rolling_restart;
 mod soak;

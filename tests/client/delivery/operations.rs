@@ -24,9 +24,12 @@ fn timing(daemon: DaemonBuilder) -> DaemonBuilder {
 }
 
 async fn run(redis: Servers, coordinators: usize, rounds: u64, arguments: &[&str]) {
+    run_on(Deployment::start_on(redis, coordinators, 4, timing, &[]).await, rounds, arguments).await;
+}
+
+async fn run_on(deployment: Deployment, rounds: u64, arguments: &[&str]) {
     let seed = seed();
     let operations: Operations = std::env::var("WITHOUT").unwrap_or_default().parse().unwrap();
-    let deployment = Deployment::start_on(redis, coordinators, 4, timing, &[]).await;
     let mut operator = Operator::start(deployment, &operations, arguments, seed).await;
     for round in 0..rounds {
         for step in draw_round(seed.wrapping_add(round), &operations) {
@@ -95,4 +98,13 @@ async fn long_run_with_retained_keys() {
 #[ignore = "takes several minutes: make delivery"]
 async fn long_run_with_batches_per_key() {
     run(Servers::cluster(), 2, rounds(), &BATCHES_PER_KEY).await;
+}
+
+/// Configured by `ROUNDS`.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes several minutes: make delivery"]
+async fn long_run_with_java_consumers() {
+    let mut deployment = Deployment::start_on(Servers::single(), 2, 4, timing, &[]).await;
+    deployment.consumers.mix_in_java();
+    run_on(deployment, rounds(), &[]).await;
 }

@@ -113,9 +113,3 @@ async fn go_example_consumes_and_publishes() {
     assert!(build.env("GOCACHE", format!("{}/go", env!("CARGO_TARGET_TMPDIR"))).status().unwrap().success());
     check(&mut Command::new(program)).await;
 }
-
-#[tokio::test]
-async fn java_example_consumes_and_publishes() {
-    assert_guide_shows("java", "examples/java/OrderController.java");
-    check(&mut Command::new("examples/java/run")).await;
-}

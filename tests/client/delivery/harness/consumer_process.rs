@@ -9,7 +9,7 @@ use std::sync::atomic::AtomicU64;
 use std::thread::{self, JoinHandle};
 
 use parking_lot::Mutex;
-use rsc_testkit::wait_until;
+use rsc_testkit::{rsc_path, wait_until};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::task::spawn_blocking;
 
@@ -37,6 +37,16 @@ pub(crate) struct ConsumerProcess {
 pub(crate) fn python_consumer(interpreter: &Path, api: &str) -> Command {
     let mut command = Command::new(interpreter);
     command.args(["python/tests/crash_consumer.py", api]);
+    command
+}
+
+/// Returns a command that runs a test class of the Java library, which `scripts/java build` has compiled.
+pub(crate) fn java_worker(class: &str) -> Command {
+    let class_path =
+        ["classes", "test-classes", "dependency/*"].map(|part| format!("java/client/target/{part}"));
+    let mut command = Command::new("java");
+    command.args(["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-cp", &class_path.join(":")]);
+    command.arg(format!("-Drsc.program={}", rsc_path())).arg(format!("dev.rsc.{class}"));
     command
 }
 
@@ -149,6 +159,9 @@ fn unacknowledged(stderr: &str) -> u64 {
 
 /// Collects the message IDs in the warnings about lost retained keys.
 fn lost_retained(stderr: &str) -> HashSet<Id> {
-    let id = |line: &str| history::id(line.split_once(" id=").unwrap().1.split(' ').next().unwrap());
+    let id = |line: &str| {
+        let value = line.split_once(" id=").unwrap().1.split(' ').next().unwrap();
+        history::id(value.trim_matches('"'))
+    };
     stderr.lines().filter(|line| line.contains(LOST_KEY_WARNING)).map(id).collect()
 }

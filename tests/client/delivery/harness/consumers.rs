@@ -1,4 +1,4 @@
-//! Starts, stops and kills `rsc consume` processes, or Python programs that write the same log.
+//! Starts, stops and kills `rsc consume` processes, or Python and Java programs that write the same log.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -10,7 +10,7 @@ use rustix::process::Signal;
 use tempfile::TempDir;
 
 use super::application::Application;
-use super::consumer_process::{ConsumerProcess, python_consumer};
+use super::consumer_process::{ConsumerProcess, java_worker, python_consumer};
 use super::coordinators::{MEMBER, PASSWORD};
 use super::history::{ProcessExit, ProcessHistory, Session};
 use super::link::Link;
@@ -37,6 +37,8 @@ pub(crate) struct Consumers {
     directory: TempDir,
     /// An interpreter that has the Python package, if the group is mixed.
     python: Option<PathBuf>,
+    /// Whether every second consumer is a Java program.
+    pub(super) has_java: bool,
     /// The applications' journal, if the consumers are sidecars.
     journal: Option<PathBuf>,
     /// Whether the applications take longer than a lease for some messages.
@@ -54,6 +56,7 @@ impl Consumers {
             started: 0,
             directory: tempfile::tempdir().unwrap(),
             python: None,
+            has_java: false,
             journal: None,
             has_long_jobs: false,
         }
@@ -67,6 +70,11 @@ impl Consumers {
     /// Makes new consumers alternate between Rust, synchronous Python and asyncio.
     pub(crate) fn mix_in_python(&mut self, interpreter: PathBuf) {
         self.python = Some(interpreter);
+    }
+
+    /// Makes new consumers alternate between Rust and Java.
+    pub(crate) fn mix_in_java(&mut self) {
+        self.has_java = true;
     }
 
     /// Makes each new consumer the sidecar of a Node application that writes to `journal`.
@@ -108,6 +116,9 @@ impl Consumers {
 
     /// Returns the command for the next process, without the arguments of `rsc`.
     fn command(&self) -> Command {
+        if self.has_java && self.started.is_multiple_of(2) {
+            return java_worker("DeliveryWorker");
+        }
         let (Some(python), api @ 1..) = (&self.python, self.started % 3) else {
             return Command::new(rsc_path());
         };

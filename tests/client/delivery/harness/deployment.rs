@@ -77,7 +77,10 @@ impl Deployment {
     /// Prepares the consumers of any group. `arguments` go to every `rsc consume`.
     pub(super) async fn consumers_of(&self, group: &str, arguments: &[&str]) -> Consumers {
         let shards = Shards::of(&self.redis, &self.stream.prefix, group).await;
-        Consumers::new(consumer_config(&self.redis, &self.coordinators, group, arguments), &shards)
+        let mut consumers =
+            Consumers::new(consumer_config(&self.redis, &self.coordinators, group, arguments), &shards);
+        consumers.has_java = self.consumers.has_java;
+        consumers
     }
 
     /// Configures a library producer.

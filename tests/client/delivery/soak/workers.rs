@@ -11,7 +11,7 @@ use rsc_testkit::{free_port, rsc_path};
 
 use super::traffic::TENANT_SEPARATOR;
 use crate::delivery::harness::{
-    Application, ConsumerProcess, HandlerCall, Outcome, ProcessHistory, id, python_consumer,
+    Application, ConsumerProcess, HandlerCall, Outcome, ProcessHistory, id, java_worker, python_consumer,
 };
 use crate::production::{GROUP, Production, STREAM};
 
@@ -25,11 +25,12 @@ pub(super) enum Kind {
     Asyncio,
     /// The Node package.
     Node,
+    Java,
     /// `rsc sidecar` with a Node application.
     Sidecar,
 }
 
-pub(super) const KINDS: [Kind; 4] = [Kind::Python, Kind::Asyncio, Kind::Node, Kind::Sidecar];
+pub(super) const KINDS: [Kind; 5] = [Kind::Python, Kind::Asyncio, Kind::Node, Kind::Java, Kind::Sidecar];
 
 pub(super) struct Worker {
     pub(super) kind: Kind,
@@ -88,6 +89,7 @@ impl Workers {
             Kind::Python => python("sync"),
             Kind::Asyncio => python("async"),
             Kind::Node => node(),
+            Kind::Java => java(),
             Kind::Sidecar => {
                 let url = application.insert(Application::start(&self.root.join("journal"), false)).url();
                 let address = metrics_address.insert(format!("127.0.0.1:{}", free_port()));
@@ -164,6 +166,12 @@ fn node() -> Command {
     // An unpacked package finds `rsc` on the path.
     let directory = Path::new(&rsc_path()).parent().unwrap().display().to_string();
     command.env("PATH", format!("{directory}:{}", std::env::var("PATH").unwrap()));
+    command
+}
+
+fn java() -> Command {
+    let mut command = java_worker("DeliveryWorker");
+    command.args(["consume", STREAM, GROUP, "--fail-every", "199"]);
     command
 }
 

@@ -1,0 +1,166 @@
+package dev.rsc;
+
+import java.util.Arrays;
+import java.util.List;
+import java.util.Map;
+import java.util.Objects;
+import java.util.Set;
+import java.util.concurrent.ConcurrentHashMap;
+import java.util.concurrent.TimeUnit;
+import java.util.stream.Collectors;
+import java.util.stream.Stream;
+
+/** One call of a handler, from its line until its thread has left the handler. */
+final class Call implements Runnable {
+    static final Map<String, Long> NOT_STARTED = Map.of("declined", 0L);
+
+    /** A message is declined for this long while an abandoned call still runs its key. */
+    private static final Map<String, Long> KEY_IS_TAKEN = Map.of("declined", 500L);
+
+    private static final int MAX_ERROR_LENGTH = 4_096;
+    /** The causes of an exception are followed this far, in case they have a cycle. */
+    private static final int MAX_CAUSES = 16;
+    /** The running calls that no child knows of any longer. A child keeps all others apart itself. */
+    private static final Set<Call> ABANDONED = ConcurrentHashMap.newKeySet();
+
+    final long id;
+    final List<Wire.Delivery> deliveries;
+    private final Child child;
+    private final RscConsumer.Receiver receiver;
+    /** In milliseconds of {@link Child#now}, or {@code null} for any time. */
+    private final Long startBy;
+    private volatile Cancellation cancellation;
+    /** It is set only while the handler runs, so that no interrupt reaches the thread's next call. */
+    private Thread thread;
+
+    Call(Child child, RscConsumer.Receiver receiver, Wire.Event event) {
+        this.id = event.call();
+        this.deliveries = event.deliveries();
+        this.child = child;
+        this.receiver = receiver;
+        this.startBy = event.startBy();
+    }
+
+    Cancellation cancellation() {
+        return cancellation;
+    }
+
+    /** Interrupts the handler, or keeps it from starting. Returns whether it is running. */
+    synchronized boolean cancel(Cancellation reason) {
+        if (cancellation == null) {
+            cancellation = reason;
+        }
+        // A call that has not started is declined instead, so that it does not count as a failure.
+        if (thread != null) {
+            // If the outcome came first, the child would acknowledge the message of a handler that has only given up.
+            if (!child.hasFailed()) {
+                child.send("aborted", Map.of("call", id));
+            }
+            thread.interrupt();
+        }
+        return thread != null;
+    }
+
+    /** Like {@link #cancel}, and keeps this process from starting the call's keys until it has returned. */
+    synchronized void abandon(Cancellation reason) {
+        if (cancel(reason)) {
+            ABANDONED.add(this);
+        }
+    }
+
+    @Override
+    public void run() {
+        try {
+            child.endCall(this, attempt());
+        } catch (Throwable error) {
+            fail(error);
+        }
+    }
+
+    /** Ends a call that cannot run or report its outcome, for which the child would wait for ever. */
+    void fail(Throwable error) {
+        child.fail(error);
+        child.endCall(this, NOT_STARTED);
+    }
+
+    private Object attempt() {
+        if (ABANDONED.stream().anyMatch(this::overlaps)) {
+            return KEY_IS_TAKEN;
+        }
+        if (!begin()) {
+            return NOT_STARTED;
+        }
+        try {
+            receiver.handler().handle(this);
+            return "done";
+        } catch (Throwable error) {
+            return outcomeOf(error);
+        } finally {
+            end();
+        }
+    }
+
+    /** After a freeze, the line that cancels this call may not have been read yet. */
+    private synchronized boolean begin() {
+        var isInTime = startBy == null || Child.now() < startBy;
+        if (cancellation == null && !child.hasFailed() && isInTime) {
+            thread = Thread.currentThread();
+        }
+        return thread != null;
+    }
+
+    private synchronized void end() {
+        thread = null;
+        Thread.interrupted();
+        ABANDONED.remove(this);
+    }
+
+    private boolean overlaps(Call other) {
+        if (!receiver.stream().equals(other.receiver.stream()) || !receiver.group().equals(other.receiver.group())) {
+            return false;
+        }
+        var isInShardOrder = receiver.isInShardOrder() || other.receiver.isInShardOrder();
+        for (var own : deliveries) {
+            if (other.deliveries.stream().anyMatch(theirs -> overlap(own.message(), theirs.message(), isInShardOrder))) {
+                return true;
+            }
+        }
+        return false;
+    }
+
+    private static boolean overlap(Wire.Entry one, Wire.Entry other, boolean isInShardOrder) {
+        if (isInShardOrder || !hasKey(one) || !hasKey(other)) {
+            return one.shard() == other.shard();
+        }
+        return Objects.equals(one.key(), other.key()) && Arrays.equals(one.keyBase64(), other.keyBase64());
+    }
+
+    private static boolean hasKey(Wire.Entry entry) {
+        return entry.key() != null || entry.keyBase64() != null;
+    }
+
+    private Object outcomeOf(Throwable error) {
+        var chain = Stream.iterate(error, Objects::nonNull, Throwable::getCause).limit(MAX_CAUSES).toList();
+        var isPermanent = chain.stream().anyMatch(PermanentException.class::isInstance);
+        for (var link : chain) {
+            if (link instanceof DeclinedException declined && !isPermanent) {
+                return Map.of("declined", Math.max(0, TimeUnit.MILLISECONDS.convert(declined.delay())));
+            }
+        }
+        // The outcome of a cancelled call does not count, so no line will be about it.
+        if (cancellation == null) {
+            child.log.rememberFailure(receiver.stream(), receiver.group(), deliveries, error);
+        }
+        var text = chain.stream().map(Call::describe).collect(Collectors.joining(": "));
+        return Map.of(isPermanent ? "permanent" : "failed", text.substring(0, Math.min(text.length(), MAX_ERROR_LENGTH)));
+    }
+
+    private static String describe(Throwable error) {
+        var name = error.getClass().getSimpleName();
+        try {
+            return error.getMessage() == null ? name : name + ": " + error.getMessage();
+        } catch (RuntimeException unreadable) {
+            return name;
+        }
+    }
+}

@@ -1,0 +1,45 @@
+package dev.rsc;
+
+import com.fasterxml.jackson.databind.DeserializationFeature;
+import com.fasterxml.jackson.databind.JsonMappingException;
+import com.fasterxml.jackson.databind.ObjectMapper;
+import com.fasterxml.jackson.databind.SerializationFeature;
+import com.fasterxml.jackson.databind.json.JsonMapper;
+import com.fasterxml.jackson.datatype.jsr310.JavaTimeModule;
+import java.io.IOException;
+import java.lang.reflect.Type;
+
+/** Stores payloads as JSON, which the clients of the other languages read and write too. It is the default. */
+public final class JsonCodec implements Codec {
+    static final JsonCodec DEFAULT = new JsonCodec();
+
+    private final ObjectMapper mapper;
+
+    /** Ignores unknown properties, and writes times in ISO 8601. */
+    public JsonCodec() {
+        this(JsonMapper.builder()
+                .addModule(new JavaTimeModule())
+                .disable(DeserializationFeature.FAIL_ON_UNKNOWN_PROPERTIES)
+                .enable(DeserializationFeature.FAIL_ON_TRAILING_TOKENS)
+                .disable(SerializationFeature.WRITE_DATES_AS_TIMESTAMPS)
+                .build());
+    }
+
+    public JsonCodec(ObjectMapper mapper) {
+        this.mapper = mapper;
+    }
+
+    @Override
+    public byte[] encode(Object payload) throws IOException {
+        return mapper.writeValueAsBytes(payload);
+    }
+
+    @Override
+    public Object decode(byte[] data, Type type) throws IOException {
+        try {
+            return mapper.readValue(data, mapper.constructType(type));
+        } catch (JsonMappingException error) {
+            throw new DecodeException(error.getClass().getSimpleName() + " at [" + error.getPathReference() + "]");
+        }
+    }
+}

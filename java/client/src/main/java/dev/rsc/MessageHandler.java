@@ -1,0 +1,12 @@
+package dev.rsc;
+
+/** Handles one message, on a thread that is interrupted if the call is cancelled. */
+@FunctionalInterface
+public interface MessageHandler<T> {
+    /**
+     * Returning acknowledges the message.
+     *
+     * @throws Exception to fail the attempt; see also {@link PermanentException} and {@link DeclinedException}
+     */
+    void handle(Message<T> message) throws Exception;
+}

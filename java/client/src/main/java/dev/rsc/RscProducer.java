@@ -1,0 +1,239 @@
+package dev.rsc;
+
+import com.fasterxml.jackson.databind.JsonNode;
+import java.io.IOException;
+import java.time.Duration;
+import java.util.ArrayList;
+import java.util.Collections;
+import java.util.HashMap;
+import java.util.LinkedHashMap;
+import java.util.List;
+import java.util.Map;
+import java.util.Objects;
+import java.util.Optional;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.Executor;
+import java.util.concurrent.ForkJoinPool;
+import java.util.concurrent.Semaphore;
+import java.util.function.Supplier;
+
+/**
+ * Publishes each message to the shard for its key, in the order of the calls. Share one between all threads.
+ *
+ * <p>It connects when it is first used, which can fail as {@link #start} does. An interrupt does not end a call, so
+ * that its outcome is known. A call throws {@link IllegalStateException} after {@link #close}.
+ */
+public final class RscProducer implements AutoCloseable {
+    /** The child holds about this much of a producer's messages, and at least one call. Other calls wait. */
+    private static final int WINDOW_BYTES = 16 << 20;
+    /** The child's memory for a message, in addition to its content. */
+    private static final int MESSAGE_OVERHEAD = 2_048;
+
+    private static final long MAX_CALL_BYTES = 1 << 30;
+    /** Runs the stages that an application adds to a future, which must not delay the child's lines. */
+    private static final Executor CALLBACKS = new ForkJoinPool(
+            Math.max(2, Runtime.getRuntime().availableProcessors()), ForkJoinPool.defaultForkJoinWorkerThreadFactory, null, true);
+
+    private final Connection connection;
+    private final Codec codec;
+    private final Semaphore window = new Semaphore(WINDOW_BYTES, true);
+
+    private RscProducer(Builder builder) {
+        connection = new Connection("produce", Map.of(), builder.settings());
+        codec = builder.codec;
+    }
+
+    public static Builder builder(String stream) {
+        return new Builder(stream);
+    }
+
+    /**
+     * Connects, and waits until the stream is found. Call it to notice a wrong setting before any publish.
+     *
+     * @throws ConfigException for an invalid option
+     * @throws RejectedException if the coordinator rejects the producer
+     * @throws StartException if it is not ready after 10 s
+     */
+    public void start() {
+        Wire.await(connection.request("ready", Map.of()));
+    }
+
+    /**
+     * Publishes one message, and waits until Redis has it.
+     *
+     * @throws PublishException see its {@code isRetryable} and {@code mayBePublished}
+     */
+    public Published publish(String key, Object payload) {
+        return publish(OutgoingMessage.of(key, payload));
+    }
+
+    /** Like {@link #publish(String, Object)}, with raw fields or a trace context. */
+    public Published publish(OutgoingMessage message) {
+        return Wire.await(send(List.of(message)).thenApply(RscProducer::single));
+    }
+
+    /**
+     * Like {@link #publish(String, Object)}, but returns a future, which has any {@link RscException}. It blocks only
+     * while the producer connects, or while 16 MiB of its messages are pending.
+     */
+    public CompletableFuture<Published> publishAsync(String key, Object payload) {
+        return async(() -> send(List.of(OutgoingMessage.of(key, payload))).thenApply(RscProducer::single));
+    }
+
+    /** Like {@link #publishAsync(String, Object)}, with raw fields or a trace context. */
+    public CompletableFuture<Published> publishAsync(OutgoingMessage message) {
+        return async(() -> send(List.of(message)).thenApply(RscProducer::single));
+    }
+
+    /**
+     * Publishes several messages, keeping the order of each key. All must be sent within {@code publishTimeout}.
+     *
+     * @throws BatchPublishException if some failed. A batch is not atomic: a failed message stops the later ones with
+     *     its key, and other keys go on.
+     */
+    public List<Published> publishBatch(List<OutgoingMessage> messages) {
+        return Wire.await(send(messages).thenApply(RscProducer::all));
+    }
+
+    /** Connects if necessary, so that a probe need not wait for a publish. */
+    public Readiness readiness() {
+        try {
+            var session = connection.open();
+            return session.child().readiness(session.id());
+        } catch (RscException | IllegalStateException error) {
+            return new Readiness(false, error.getMessage());
+        }
+    }
+
+    /** Rejects new messages, and waits for the pending ones. */
+    @Override
+    public void close() {
+        connection.close();
+    }
+
+    private static <T> CompletableFuture<T> async(Supplier<CompletableFuture<T>> call) {
+        try {
+            return call.get().whenCompleteAsync((result, error) -> {}, CALLBACKS);
+        } catch (RscException error) {
+            return CompletableFuture.failedFuture(error);
+        }
+    }
+
+    private CompletableFuture<List<BatchPublishException.Result>> send(List<OutgoingMessage> messages) {
+        var encoded = new ArrayList<Object>();
+        long bytes = 0;
+        for (var message : messages) {
+            var fields = new ArrayList<Object>();
+            for (var field : fieldsOf(message).entrySet()) {
+                fields.add(List.of(field.getKey(), new Wire.Bytes(field.getValue())));
+                bytes += field.getKey().length() + field.getValue().length;
+            }
+            encoded.add(Map.of("key", new Wire.Bytes(message.key), "fields", fields));
+            bytes += message.key.length + MESSAGE_OVERHEAD;
+        }
+        if (bytes > MAX_CALL_BYTES) {
+            throw new InvalidMessageException("nothing was published: one call takes 1 GiB or 500,000 messages at most");
+        }
+        var body = new HashMap<String, Object>(Map.of("messages", encoded));
+        traceContextOf(messages).ifPresent(trace -> {
+            body.put("traceparent", trace.traceparent());
+            body.put("tracestate", trace.tracestate());
+        });
+
+        var permits = (int) Math.min(bytes, WINDOW_BYTES);
+        window.acquireUninterruptibly(permits);
+        try {
+            return connection.request("publish", body).handle((reply, error) -> {
+                window.release(permits);
+                return error == null ? resultsOf(reply) : failAll(encoded.size(), error.getCause());
+            });
+        } catch (RuntimeException | Error notSent) {
+            window.release(permits);
+            throw notSent;
+        }
+    }
+
+    private Map<String, byte[]> fieldsOf(OutgoingMessage message) {
+        var fields = new LinkedHashMap<String, byte[]>();
+        try {
+            if (message.payload != null) {
+                fields.put("data", codec.encode(message.payload));
+            }
+        } catch (IOException | RuntimeException error) {
+            var invalid = new InvalidMessageException("nothing was published: failed to encode a payload: " + error);
+            invalid.initCause(error);
+            throw invalid;
+        }
+        fields.putAll(message.fields);
+        return fields;
+    }
+
+    private static Optional<TraceContext> traceContextOf(List<OutgoingMessage> messages) {
+        var contexts = messages.stream().map(message -> Optional.ofNullable(message.traceContext)).distinct().toList();
+        if (contexts.size() > 1) {
+            throw new InvalidMessageException("nothing was published: the messages have different trace contexts");
+        }
+        return contexts.isEmpty() ? Optional.empty() : contexts.get(0);
+    }
+
+    private static List<BatchPublishException.Result> resultsOf(JsonNode reply) {
+        var results = new ArrayList<BatchPublishException.Result>();
+        for (var result : reply) {
+            if (result.has("class")) {
+                results.add(new BatchPublishException.Result(null, (PublishException) Wire.toException(result)));
+            } else {
+                results.add(new BatchPublishException.Result(Wire.JSON.convertValue(result, Published.class), null));
+            }
+        }
+        return results;
+    }
+
+    private static List<BatchPublishException.Result> failAll(int messages, Throwable cause) {
+        var failure = cause instanceof PublishException refusal
+                ? refusal
+                : new IndeterminateException("message may have been published: " + cause.getMessage());
+        return Collections.nCopies(messages, new BatchPublishException.Result(null, failure));
+    }
+
+    private static Published single(List<BatchPublishException.Result> results) {
+        if (results.get(0).failure() != null) {
+            throw results.get(0).failure();
+        }
+        return results.get(0).published();
+    }
+
+    private static List<Published> all(List<BatchPublishException.Result> results) {
+        var failures = results.stream().map(BatchPublishException.Result::failure).filter(Objects::nonNull).toList();
+        if (!failures.isEmpty()) {
+            throw new BatchPublishException(results, failures);
+        }
+        return results.stream().map(BatchPublishException.Result::published).toList();
+    }
+
+    /** The options of a producer. */
+    public static final class Builder extends ClientBuilder<Builder> {
+        private Builder(String stream) {
+            super(stream);
+        }
+
+        /** Sets how long a message may wait for routing and for Redis to be available. Default: 10 s. */
+        public Builder publishTimeout(Duration duration) {
+            return setDuration("publishTimeout", duration);
+        }
+
+        /** Limits the bytes of a message's field names and values. Default: 512 MiB. */
+        public Builder maxMessageSize(long bytes) {
+            return setCount("maxMessageSize", bytes);
+        }
+
+        /** Sets the timeout of a Redis command. Default: 2 s. */
+        public Builder commandTimeout(Duration duration) {
+            return setDuration("commandTimeout", duration);
+        }
+
+        /** Does not connect. */
+        public RscProducer build() {
+            return new RscProducer(this);
+        }
+    }
+}

@@ -1,0 +1,191 @@
+package dev.rsc;
+
+import static java.nio.charset.StandardCharsets.UTF_8;
+
+import com.fasterxml.jackson.databind.JsonNode;
+import com.fasterxml.jackson.databind.ObjectMapper;
+import java.io.BufferedReader;
+import java.io.IOException;
+import java.io.InputStreamReader;
+import java.nio.file.Files;
+import java.nio.file.Path;
+import java.time.Duration;
+import java.util.ArrayList;
+import java.util.Collections;
+import java.util.List;
+import java.util.Locale;
+import java.util.Map;
+import java.util.concurrent.atomic.AtomicLong;
+import java.util.function.BooleanSupplier;
+import java.util.stream.Stream;
+
+/** The worker of the conformance suite ({@code docs/internals/conformance.md}). */
+final class ConformanceWorker {
+    private static final ObjectMapper JSON = new ObjectMapper();
+    private static final AtomicLong CALLS = new AtomicLong();
+
+    private ConformanceWorker() {}
+
+    public static void main(String[] arguments) throws Exception {
+        var input = new BufferedReader(new InputStreamReader(System.in, UTF_8));
+        for (var line = input.readLine(); line != null; line = input.readLine()) {
+            var command = JSON.readTree(line);
+            try {
+                switch (command.get("command").asText()) {
+                    case "consume" -> {
+                        consume(command);
+                        return;
+                    }
+                    case "publish" -> log("reply", publish(command));
+                    default -> log("reply", callGroup(command));
+                }
+            } catch (BatchPublishException error) {
+                var classes = error.results().stream().map(result -> classOf(result.failure()));
+                log("reply", Map.of("results", classes.toList()));
+            } catch (RscException error) {
+                var isRetryable = error instanceof PublishException publishing && publishing.isRetryable();
+                log("reply", Map.of("class", classOf(error), "isRetryable", isRetryable));
+            }
+        }
+    }
+
+    private static synchronized void log(String type, Object body) {
+        System.out.writeBytes((JSON.valueToTree(Collections.singletonMap(type, body)) + "\n").getBytes(UTF_8));
+        System.out.flush();
+    }
+
+    private static String classOf(RscException error) {
+        if (error == null) {
+            return null;
+        }
+        return error.getClass().getSimpleName().replace("RedisFull", "OutOfMemory").replace("Exception", "Error");
+    }
+
+    /** Calls the builder's method with each option's name. */
+    private static <B> B configure(B builder, JsonNode command) throws ReflectiveOperationException {
+        for (var option : command.path("options").properties()) {
+            var value = option.getValue();
+            var method = Stream.of(builder.getClass().getMethods())
+                    .filter(candidate -> candidate.getName().equals(option.getKey()))
+                    .filter(candidate -> candidate.getParameterTypes()[0] != RedisSettings.class)
+                    .findAny()
+                    .orElseThrow();
+            var type = method.getParameterTypes()[0];
+            Object argument = switch (type.getSimpleName()) {
+                case "Duration" -> Duration.ofMillis(value.asLong());
+                case "String[]" -> new String[] {value.asText()};
+                case "Order" -> RscConsumer.Order.valueOf(value.asText().toUpperCase(Locale.ROOT));
+                default -> JSON.convertValue(value, type);
+            };
+            method.invoke(builder, argument);
+        }
+        return builder;
+    }
+
+    private static void consume(JsonNode command) throws Exception {
+        var builder = configure(RscConsumer.builder("orders", "g"), command);
+        var batches = command.path("batches");
+        var consumer = batches.isObject()
+                ? builder.startBatches(JsonNode.class, JSON.convertValue(batches, Batches.class), ConformanceWorker::handle)
+                : builder.start(JsonNode.class, message -> handle(List.of(message)));
+        // The library's own hook stops the consumer. This one keeps the JVM until the report is printed.
+        Runtime.getRuntime().addShutdownHook(new Thread(() -> {
+            try {
+                var report = consumer.awaitTermination();
+                log("reply", Map.of("drained", report.drained(), "abandoned", report.abandoned()));
+            } catch (InterruptedException error) {
+                throw new IllegalStateException(error);
+            }
+        }));
+    }
+
+    private static void handle(List<Message<JsonNode>> messages) throws IOException {
+        var call = CALLS.getAndIncrement();
+        var end = "threw";
+        log("started", Map.of("call", call, "messages", messages.stream().map(ConformanceWorker::describe).toList()));
+        try {
+            var wasInterrupted = false;
+            for (var message : messages) {
+                wasInterrupted |= followAction(message);
+            }
+            end = wasInterrupted && messages.get(0).isCancelled() ? "cancelled" : "returned";
+        } finally {
+            log("ended", Map.of("call", call, "end", end));
+        }
+    }
+
+    /** Returns whether the thread was interrupted. */
+    private static boolean followAction(Message<JsonNode> message) throws IOException {
+        var action = JSON.readTree(message.fields().getOrDefault("action", "{}".getBytes(UTF_8)));
+        BooleanSupplier isDue = () -> message.deliveryCount() <= action.path("times").asLong(Long.MAX_VALUE)
+                && !(action.has("gate") && Files.exists(Path.of(action.get("gate").asText())));
+        var deadline = System.nanoTime() + action.path("waitMs").asLong() * 1_000_000;
+        var wasInterrupted = false;
+        while (isDue.getAsBoolean() && System.nanoTime() < deadline) {
+            try {
+                Thread.sleep(20);
+            } catch (InterruptedException cancellation) {
+                wasInterrupted = true;
+                if (!action.path("isStubborn").asBoolean()) {
+                    break;
+                }
+            }
+        }
+        return switch (isDue.getAsBoolean() ? action.path("outcome").asText() : "") {
+            case "permanent" -> throw new IOException("cannot bill", new PermanentException("no account"));
+            case "declined" -> throw new IOException(new DeclinedException(Duration.ofMillis(300)));
+            case "fail" -> throw new AssertionError("out of stock");
+            default -> wasInterrupted;
+        };
+    }
+
+    private static JsonNode describe(Message<JsonNode> message) {
+        return JSON.createObjectNode()
+                .put("id", message.id())
+                .put("key", message.keyBytes().orElseThrow())
+                .putPOJO("data", message.payload())
+                .putPOJO("fields", message.fields())
+                .put("deliveryCount", message.deliveryCount())
+                .put("lastError", message.lastError().orElse(null))
+                .put("traceparent", message.traceContext().map(TraceContext::traceparent).orElse(null));
+    }
+
+    private static Object publish(JsonNode command) throws Exception {
+        var messages = new ArrayList<OutgoingMessage>();
+        for (var given : command.get("messages")) {
+            var message = OutgoingMessage.of(given.get("key").binaryValue(), given.get("data"));
+            for (var field : given.get("fields").properties()) {
+                message = message.withField(field.getKey(), field.getValue().binaryValue());
+            }
+            if (command.has("traceparent")) {
+                message = message.withTraceContext(new TraceContext(command.get("traceparent").asText(), null));
+            }
+            messages.add(message);
+        }
+        try (var producer = configure(RscProducer.builder(command.path("stream").asText("orders")), command).build()) {
+            return messages.size() == 1 ? List.of(producer.publish(messages.get(0))) : producer.publishBatch(messages);
+        }
+    }
+
+    private static Object callGroup(JsonNode command) throws Exception {
+        try (var group = configure(RscGroup.builder("orders", command.path("group").asText("g")), command).build()) {
+            var key = group.key(command.get("key").binaryValue());
+            var backlog = RscGroup.SkipOptions.BACKLOG;
+            return switch (command.get("command").asText()) {
+                case "status" -> describe(key.status());
+                case "retry" -> key.retry().count();
+                case "skip" -> key.skip(command.has("cancel") ? backlog.withCancel() : backlog).count();
+                case "deadLetters" -> key.deadLetters(JsonNode.class, 100).stream().map(ConformanceWorker::describe).toList();
+                default -> key.redrive();
+            };
+        }
+    }
+
+    private static JsonNode describe(RscGroup.KeyStatus status) {
+        return JSON.createObjectNode()
+                .put("state", status.state().name())
+                .put("waiting", status.waiting())
+                .put("attempts", status.attempts())
+                .put("hasNextAttempt", status.nextAttemptAt() != null);
+    }
+}

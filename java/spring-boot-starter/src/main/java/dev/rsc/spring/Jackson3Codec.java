@@ -1,0 +1,32 @@
+package dev.rsc.spring;
+
+import dev.rsc.Codec;
+import dev.rsc.DecodeException;
+import dev.rsc.JsonCodec;
+import java.lang.reflect.Type;
+import java.util.Optional;
+import org.springframework.context.ApplicationContext;
+import tools.jackson.core.JacksonException;
+import tools.jackson.databind.ObjectMapper;
+
+/** Like {@link JsonCodec}, with the Jackson of Boot 4. */
+record Jackson3Codec(ObjectMapper mapper) implements Codec {
+    /** Returns the codec for the application's mapper. It is a class of its own, because Jackson 3 is optional. */
+    static Optional<Codec> find(ApplicationContext context) {
+        return Optional.ofNullable(context.getBeanProvider(ObjectMapper.class).getIfAvailable()).map(Jackson3Codec::new);
+    }
+
+    @Override
+    public byte[] encode(Object payload) {
+        return mapper.writeValueAsBytes(payload);
+    }
+
+    @Override
+    public Object decode(byte[] data, Type type) {
+        try {
+            return mapper.readValue(data, mapper.constructType(type));
+        } catch (JacksonException error) {
+            throw new DecodeException(error.getClass().getSimpleName() + " at [" + error.getPathReference() + "]");
+        }
+    }
+}

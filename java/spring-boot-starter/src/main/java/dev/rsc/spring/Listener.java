@@ -1,0 +1,109 @@
+package dev.rsc.spring;
+
+import dev.rsc.ConfigException;
+import dev.rsc.Message;
+import java.lang.reflect.InvocationTargetException;
+import java.lang.reflect.Method;
+import java.lang.reflect.Modifier;
+import java.lang.reflect.Type;
+import java.util.ArrayList;
+import java.util.List;
+import org.springframework.aop.support.AopUtils;
+import org.springframework.boot.context.properties.bind.Binder;
+import org.springframework.boot.context.properties.bind.PropertySourcesPlaceholdersResolver;
+import org.springframework.boot.context.properties.source.ConfigurationPropertySource;
+import org.springframework.boot.context.properties.source.ConfigurationPropertySources;
+import org.springframework.boot.context.properties.source.MapConfigurationPropertySource;
+import org.springframework.core.GenericTypeResolver;
+import org.springframework.core.ResolvableType;
+import org.springframework.core.annotation.AnnotatedElementUtils;
+import org.springframework.core.annotation.AnnotationUtils;
+import org.springframework.core.env.ConfigurableEnvironment;
+import org.springframework.scheduling.annotation.Async;
+import org.springframework.util.ReflectionUtils;
+
+/** A method with {@link RscListener}, which has passed the checks that need no server. */
+final class Listener {
+    final String stream;
+    final String group;
+    final ConsumerProperties options;
+    final Type payloadType;
+    final boolean takesList;
+    private final boolean takesMessages;
+    /** The proxy, so that a transaction ends before the message is acknowledged. */
+    private final Object bean;
+
+    private final Method method;
+
+    Listener(Object bean, Class<?> type, Method declared, RscListener annotation, ConfigurableEnvironment environment) {
+        check(bean, type, declared);
+        this.bean = bean;
+        method = AopUtils.selectInvocableMethod(declared, bean.getClass());
+        ReflectionUtils.makeAccessible(method);
+        stream = environment.resolveRequiredPlaceholders(annotation.stream());
+        group = environment.resolveRequiredPlaceholders(annotation.group());
+        options = optionsOf(annotation, environment);
+
+        var parameter = ResolvableType.forType(GenericTypeResolver.resolveType(declared.getGenericParameterTypes()[0], type));
+        takesList = parameter.toClass() == List.class;
+        var element = takesList ? parameter.getGeneric() : parameter;
+        if (element.toClass().getName().equals("org.springframework.messaging.Message")) {
+            throw refusal(declared, "takes Spring's Message; import dev.rsc.Message instead");
+        }
+        takesMessages = element.toClass() == Message.class;
+        var payload = takesMessages ? element.getGeneric() : element;
+        payloadType = payload.resolve() == null ? Object.class : payload.getType();
+    }
+
+    static ConfigException refusal(Method method, String problem) {
+        var name = method.getDeclaringClass().getName() + "." + method.getName();
+        return new ConfigException("the listener " + name + " " + problem);
+    }
+
+    private static void check(Object bean, Class<?> type, Method method) {
+        var isAsync = AnnotatedElementUtils.hasAnnotation(method, Async.class)
+                || AnnotatedElementUtils.hasAnnotation(type, Async.class);
+        if (isAsync || method.getReturnType() != void.class) {
+            throw refusal(method, "must return void and must not be @Async, because its key would run twice at once "
+                    + "if the work went on in a future; wait for the work in the method");
+        }
+        if (method.getParameterCount() != 1) {
+            throw refusal(method, "must take one parameter: the payload, a dev.rsc.Message, or a List of either");
+        }
+        if (AopUtils.isAopProxy(bean) && Modifier.isFinal(method.getModifiers())) {
+            throw refusal(method, "must not be final, because Spring's proxy could not intercept it");
+        }
+    }
+
+    /** Binds the annotation's attributes as if they were properties with the highest precedence. */
+    private static ConsumerProperties optionsOf(RscListener annotation, ConfigurableEnvironment environment) {
+        var attributes = new MapConfigurationPropertySource();
+        AnnotationUtils.getAnnotationAttributes(annotation).forEach((name, value) -> {
+            var text = environment.resolveRequiredPlaceholders(value.toString());
+            if (!text.isEmpty()) {
+                attributes.put(ConsumerProperties.PREFIX + "." + name, text);
+            }
+        });
+        var sources = new ArrayList<ConfigurationPropertySource>(List.of(attributes));
+        ConfigurationPropertySources.get(environment).forEach(sources::add);
+        var binder = new Binder(sources, new PropertySourcesPlaceholdersResolver(environment));
+        return binder.bindOrCreate(ConsumerProperties.PREFIX, ConsumerProperties.class);
+    }
+
+    void invoke(List<Message<Object>> messages) throws Exception {
+        var arguments = new ArrayList<>();
+        for (var message : messages) {
+            arguments.add(takesMessages ? message : message.payload());
+        }
+        try {
+            method.invoke(bean, takesList ? arguments : arguments.get(0));
+        } catch (InvocationTargetException wrapper) {
+            ReflectionUtils.rethrowException(wrapper.getTargetException());
+        }
+    }
+
+    @Override
+    public String toString() {
+        return stream + "/" + group;
+    }
+}

@@ -1,0 +1,95 @@
+package dev.rsc.spring;
+
+import com.fasterxml.jackson.databind.ObjectMapper;
+import dev.rsc.Codec;
+import dev.rsc.JsonCodec;
+import io.micrometer.core.instrument.MeterRegistry;
+import io.micrometer.observation.ObservationRegistry;
+import java.util.Optional;
+import org.springframework.beans.factory.ObjectProvider;
+import org.springframework.boot.autoconfigure.AutoConfiguration;
+import org.springframework.boot.autoconfigure.condition.ConditionalOnClass;
+import org.springframework.boot.autoconfigure.condition.ConditionalOnMissingBean;
+import org.springframework.boot.context.properties.EnableConfigurationProperties;
+import org.springframework.context.ApplicationContext;
+import org.springframework.context.ConfigurableApplicationContext;
+import org.springframework.context.annotation.Bean;
+import org.springframework.context.annotation.Configuration;
+import org.springframework.core.env.ConfigurableEnvironment;
+import org.springframework.util.ClassUtils;
+
+/** Provides {@link RscTemplate}, and runs the methods with {@link RscListener}. */
+@AutoConfiguration
+@EnableConfigurationProperties({RscProperties.class, ConsumerProperties.class})
+public class RscAutoConfiguration {
+    @Bean
+    @ConditionalOnMissingBean
+    Codec rscCodec(ApplicationContext context) {
+        var hasJackson3 = ClassUtils.isPresent("tools.jackson.databind.ObjectMapper", context.getClassLoader());
+        return (hasJackson3 ? Jackson3Codec.find(context) : Optional.<Codec>empty()).orElseGet(() -> {
+            var mapper = context.getBeanProvider(ObjectMapper.class).getIfAvailable();
+            return mapper == null ? new JsonCodec() : new JsonCodec(mapper);
+        });
+    }
+
+    @Bean
+    Clients rscClients(
+            ObjectProvider<RscTestServers> testServers,
+            ConfigurableEnvironment environment,
+            RscProperties properties,
+            Codec codec,
+            ObjectProvider<ObservationRegistry> observations) {
+        var servers = Optional.ofNullable(testServers.getIfAvailable())
+                .map(RscTestServers::servers)
+                .orElseGet(() -> new ConfiguredServers(environment));
+        return new Clients(servers, properties, codec, observations.getIfUnique(() -> ObservationRegistry.NOOP));
+    }
+
+    @Bean
+    @ConditionalOnMissingBean
+    RscTemplate rscTemplate(Clients clients) {
+        return new RscTemplate(clients);
+    }
+
+    @Bean
+    RscListenerRegistry rscListenerRegistry(ConfigurableApplicationContext context, Clients clients) {
+        return new RscListenerRegistry(context, clients);
+    }
+
+    @Configuration(proxyBeanMethods = false)
+    @ConditionalOnClass(MeterRegistry.class)
+    static class Metrics {
+        @Bean
+        ClientMeters rscClientMeters() {
+            return new ClientMeters();
+        }
+    }
+
+    @Configuration(proxyBeanMethods = false)
+    @ConditionalOnClass(org.springframework.boot.actuate.health.HealthIndicator.class)
+    static class HealthOfBoot3 {
+        @Bean
+        @ConditionalOnMissingBean(name = "rscHealthIndicator")
+        org.springframework.boot.actuate.health.HealthIndicator rscHealthIndicator(RscListenerRegistry listeners) {
+            return () -> {
+                var problems = listeners.problems();
+                var health = org.springframework.boot.actuate.health.Health.status(problems.isEmpty() ? "UP" : "DOWN");
+                return health.withDetails(problems).build();
+            };
+        }
+    }
+
+    @Configuration(proxyBeanMethods = false)
+    @ConditionalOnClass(org.springframework.boot.health.contributor.HealthIndicator.class)
+    static class HealthOfBoot4 {
+        @Bean
+        @ConditionalOnMissingBean(name = "rscHealthIndicator")
+        org.springframework.boot.health.contributor.HealthIndicator rscHealthIndicator(RscListenerRegistry listeners) {
+            return () -> {
+                var problems = listeners.problems();
+                var health = org.springframework.boot.health.contributor.Health.status(problems.isEmpty() ? "UP" : "DOWN");
+                return health.withDetails(problems).build();
+            };
+        }
+    }
+}

@@ -1,0 +1,92 @@
+package dev.rsc.spring;
+
+import dev.rsc.OutgoingMessage;
+import dev.rsc.Published;
+import dev.rsc.RscGroup;
+import dev.rsc.RscProducer;
+import java.util.List;
+import java.util.Map;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.ConcurrentHashMap;
+import java.util.function.Function;
+
+/**
+ * Publishes to any stream, and gives access to the keys of a group. See {@link RscProducer} for the exceptions.
+ *
+ * <p>A publish joins no transaction: the message is stored even if the surrounding transaction rolls back.
+ */
+public class RscTemplate implements AutoCloseable {
+    private final Clients clients;
+    private final Map<String, RscProducer> producers = new ConcurrentHashMap<>();
+    private final Map<List<String>, RscGroup> groups = new ConcurrentHashMap<>();
+    private volatile boolean isClosed;
+
+    RscTemplate(Clients clients) {
+        this.clients = clients;
+    }
+
+    /** Publishes one message, and waits until Redis has it. Messages with the same key stay in order. */
+    public Published publish(String stream, String key, Object payload) {
+        return publish(stream, OutgoingMessage.of(key, payload));
+    }
+
+    /** Like {@link #publish(String, String, Object)}, with raw fields. */
+    public Published publish(String stream, OutgoingMessage message) {
+        return observe(stream, publish -> producer(stream).publish(publish.traced(message)));
+    }
+
+    /** Like {@link #publish(String, String, Object)}, but returns a future. */
+    public CompletableFuture<Published> publishAsync(String stream, String key, Object payload) {
+        var message = OutgoingMessage.of(key, payload);
+        var producer = producer(stream);
+        var publish = Observations.startPublish(stream, clients.observations());
+        return producer.publishAsync(publish.traced(message)).whenComplete((published, error) -> publish.end(error));
+    }
+
+    /** Publishes several messages, keeping the order of each key. It is not atomic. */
+    public List<Published> publishBatch(String stream, List<OutgoingMessage> messages) {
+        return observe(stream, publish -> producer(stream).publishBatch(messages.stream().map(publish::traced).toList()));
+    }
+
+    /** Returns the client for the keys of a group. The template closes it. */
+    public RscGroup group(String stream, String group) {
+        checkOpen();
+        return groups.computeIfAbsent(
+                List.of(stream, group), names -> clients.configure(RscGroup.builder(stream, group)).build());
+    }
+
+    /** Waits for the pending messages. */
+    @Override
+    public void close() {
+        isClosed = true;
+        producers.values().forEach(RscProducer::close);
+        groups.values().forEach(RscGroup::close);
+    }
+
+    private <T> T observe(String stream, Function<Observations.Publish, T> call) {
+        var publish = Observations.startPublish(stream, clients.observations());
+        try {
+            var result = call.apply(publish);
+            publish.end(null);
+            return result;
+        } catch (RuntimeException | Error error) {
+            publish.end(error);
+            throw error;
+        }
+    }
+
+    private RscProducer producer(String stream) {
+        checkOpen();
+        return producers.computeIfAbsent(stream, name -> {
+            var builder = clients.configure(RscProducer.builder(name));
+            clients.properties().producer().applyTo(builder);
+            return builder.build();
+        });
+    }
+
+    private void checkOpen() {
+        if (isClosed) {
+            throw new IllegalStateException("the template is closed");
+        }
+    }
+}

@@ -1,0 +1,227 @@
+package dev.rsc.spring;
+
+import static org.assertj.core.api.Assertions.assertThat;
+import static org.assertj.core.api.Assertions.assertThatThrownBy;
+import static org.awaitility.Awaitility.await;
+
+import dev.rsc.Message;
+import dev.rsc.OutgoingMessage;
+import dev.rsc.RscProducer;
+import dev.rsc.TraceContext;
+import io.micrometer.core.instrument.MeterRegistry;
+import io.micrometer.observation.Observation;
+import io.micrometer.observation.ObservationRegistry;
+import io.micrometer.tracing.Tracer;
+import java.io.IOException;
+import java.time.Duration;
+import java.util.List;
+import java.util.Map;
+import java.util.concurrent.BlockingQueue;
+import java.util.concurrent.LinkedBlockingQueue;
+import java.util.stream.IntStream;
+import javax.sql.DataSource;
+import org.junit.jupiter.api.BeforeEach;
+import org.junit.jupiter.api.Test;
+import org.junit.jupiter.api.Timeout;
+import org.junit.jupiter.api.extension.ExtendWith;
+import org.springframework.beans.factory.annotation.Autowired;
+import org.springframework.boot.SpringBootConfiguration;
+import org.springframework.boot.autoconfigure.EnableAutoConfiguration;
+import org.springframework.boot.test.context.SpringBootTest;
+import org.springframework.boot.test.system.CapturedOutput;
+import org.springframework.boot.test.system.OutputCaptureExtension;
+import org.springframework.context.ApplicationContext;
+import org.springframework.context.annotation.Bean;
+import org.springframework.context.annotation.Import;
+import org.springframework.jdbc.core.JdbcTemplate;
+import org.springframework.jdbc.datasource.DriverManagerDataSource;
+import org.springframework.test.annotation.DirtiesContext;
+import org.springframework.test.util.ReflectionTestUtils;
+import org.springframework.transaction.annotation.Transactional;
+
+/** One application with every kind of listener. Its configured servers do not exist. */
+@RscTest
+@DirtiesContext
+@Timeout(120)
+@ExtendWith(OutputCaptureExtension.class)
+@SpringBootTest(
+        properties = {
+            "rsc.coordinator=http://production.invalid",
+            "rsc.redis.url=redis://production.invalid",
+            "rsc.consumer.retry-delay=10ms",
+            "app.deliveries=2",
+            "spring.jackson.property-naming-strategy=SNAKE_CASE",
+            "spring.threads.virtual.enabled=true",
+            "spring.test.observability.auto-configure=true",
+            "spring.test.tracing.export=true"
+        })
+class ApplicationTest {
+    private static final Duration DEADLINE = Duration.ofSeconds(60);
+    private static final BlockingQueue<Object> RECEIVED = new LinkedBlockingQueue<>();
+
+    record Order(int totalAmount) {}
+
+    @Autowired
+    RscTemplate rsc;
+
+    @Autowired
+    RscTestServers servers;
+
+    @Autowired
+    ApplicationContext context;
+
+    @SpringBootConfiguration
+    @EnableAutoConfiguration
+    @Import({Listeners.class, Ledger.class})
+    static class Application {
+        @Bean
+        Postgres postgres() throws IOException {
+            return new Postgres();
+        }
+
+        @Bean
+        DataSource dataSource(Postgres postgres) {
+            return new DriverManagerDataSource(postgres.url);
+        }
+    }
+
+    static class Listeners {
+        @Autowired
+        Tracer tracer;
+
+        @RscListener(stream = "payloads", group = "g", maxDeliveries = "${app.deliveries}")
+        void payload(Order order) {
+            RECEIVED.add(100 / order.totalAmount());
+        }
+
+        @RscListener(stream = "messages", group = "g")
+        void message(Message<Map<String, Order>> message) {
+            var traceId = tracer.currentSpan().context().traceId();
+            var isVirtual = Thread.currentThread().toString().startsWith("VirtualThread");
+            RECEIVED.add(List.of(message.payload(), message.text("data"), traceId, isVirtual));
+        }
+
+        @RscListener(stream = "lists", group = "payloads", maxMessages = "2", perKey = "true")
+        void payloads(List<Order> orders) {
+            RECEIVED.add(orders);
+        }
+
+        @RscListener(stream = "lists", group = "messages", maxBufferBytes = "8MB", order = "shard")
+        void messages(List<Message<Order>> messages) {
+            messages.forEach(message -> message.payload().totalAmount());
+        }
+    }
+
+    static class Ledger {
+        @Autowired
+        JdbcTemplate database;
+
+        /** The constraint is checked only by the commit. */
+        @RscListener(stream = "entries", group = "g", maxDeliveries = "1")
+        @Transactional(rollbackFor = Exception.class)
+        void book(Order order) throws IOException {
+            database.update("insert into ledger values (?)", order.totalAmount());
+            if (order.totalAmount() < 0) {
+                throw new IOException("negative");
+            }
+        }
+    }
+
+    @BeforeEach
+    void forgetEarlierTests() {
+        RECEIVED.clear();
+        servers.repeatDeliveries(false);
+    }
+
+    @Test
+    void failingKeyIsRetriedAndLoggedWithoutTurningTheHealthDown(CapturedOutput output) throws InterruptedException {
+        rsc.publish("payloads", "a", new Order(0));
+        rsc.publishAsync("payloads", "a", new Order(4)).join();
+        servers.waitUntilConsumed("payloads", "g", DEADLINE);
+        assertThat(RECEIVED).containsExactly(25);
+        var letter = servers.deadLetters("payloads", "g", Order.class).get(0);
+        assertThat(List.of(letter.payload(), letter.deliveryCount())).containsExactly(new Order(0), 2L);
+        assertThat(rsc.group("payloads", "g").key("a").deadLetters(Order.class, 10)).hasSize(1);
+        await().atMost(DEADLINE).until(() -> output.getOut().contains("Listeners.payload(ApplicationTest.java"));
+        await().atMost(DEADLINE).until(() -> health().equals("UP"));
+
+        var meters = context.getBean(MeterRegistry.class);
+        assertThat(meters.find("rsc.listener").tag("error", "ArithmeticException").timer()).isNotNull();
+        await().atMost(DEADLINE).until(() -> meters.find("rsc.client.dead.letters").functionCounters().stream()
+                .anyMatch(counter -> counter.count() > 0));
+    }
+
+    @Test
+    void messageHasTheApplicationsJsonAndContinuesTheTrace() throws InterruptedException {
+        var publisher = Observation.start("request", context.getBean(ObservationRegistry.class));
+        String traceId;
+        try (var scope = publisher.openScope()) {
+            traceId = context.getBean(Tracer.class).currentSpan().context().traceId();
+            rsc.publish("messages", "a", Map.of("first", new Order(1)));
+        }
+        var json = "{\"first\":{\"total_amount\":1}}";
+        var isVirtual = Runtime.version().feature() >= 21;
+        assertThat(RECEIVED.take()).isEqualTo(List.of(Map.of("first", new Order(1)), json, traceId, isVirtual));
+
+        // As a publisher in another language stores it.
+        var foreign = new TraceContext("00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01", null);
+        try (var producer = servers.deployment().connect(RscProducer.builder("messages")).build()) {
+            producer.publish(OutgoingMessage.of("a", Map.of()).withTraceContext(foreign));
+        }
+        assertThat(RECEIVED.take().toString()).contains("0af7651916cd43dd8448eb211c80319c");
+    }
+
+    @Test
+    void listsHaveTheirOwnOptions() throws InterruptedException {
+        var orders = IntStream.range(0, 5).mapToObj(Order::new).toList();
+        rsc.publishBatch("lists", orders.stream().map(order -> OutgoingMessage.of("a", order)).toList());
+        servers.waitUntilConsumed("lists", "payloads", DEADLINE);
+        servers.waitUntilConsumed("lists", "messages", DEADLINE);
+        var batches = RECEIVED.stream().map(batch -> (List<?>) batch).toList();
+        assertThat(batches).allMatch(batch -> batch.size() <= 2);
+        assertThat(batches.stream().flatMap(List::stream).toList()).isEqualTo(orders);
+    }
+
+    @Test
+    void transactionEndsBeforeTheAcknowledgement() throws InterruptedException {
+        var database = context.getBean(JdbcTemplate.class);
+        database.execute("create table ledger (amount int unique deferrable initially deferred)");
+        IntStream.of(1, 1, -1, 2).forEach(amount -> rsc.publish("entries", "a", new Order(amount)));
+        servers.waitUntilConsumed("entries", "g", DEADLINE);
+        assertThat(database.queryForList("select amount from ledger", Integer.class)).containsExactly(1, 2);
+        var failed = servers.deadLetters("entries", "g", Order.class).stream().map(Message::payload);
+        assertThat(failed).containsExactly(new Order(1), new Order(-1));
+
+        servers.repeatDeliveries(true);
+        rsc.publish("entries", "b", new Order(3));
+        assertThatThrownBy(() -> servers.waitUntilConsumed("entries", "g", DEADLINE))
+                .hasMessageContaining("had already handled");
+    }
+
+    @Test
+    void repeatsFollowEachMessage() throws InterruptedException {
+        servers.repeatDeliveries(true);
+        IntStream.of(100, 50, 25).forEach(amount -> rsc.publish("payloads", "b", new Order(amount)));
+        servers.waitUntilConsumed("payloads", "g", DEADLINE);
+        assertThat(RECEIVED).containsExactly(1, 1, 2, 1, 2, 4, 1, 2, 4);
+    }
+
+    @Test
+    void listenersRestartAfterTheChildHasDied() throws InterruptedException {
+        ProcessHandle.current().children()
+                .filter(process -> process.info().commandLine().orElse("").contains("--child"))
+                .forEach(ProcessHandle::destroyForcibly);
+        await().atMost(DEADLINE).pollDelay(Duration.ZERO).pollInterval(Duration.ofMillis(5)).until(() -> health().equals("DOWN"));
+        await().atMost(DEADLINE).until(() -> health().equals("UP"));
+        rsc.publish("payloads", "c", new Order(10));
+        servers.waitUntilConsumed("payloads", "g", DEADLINE);
+        assertThat(RECEIVED).containsExactly(10);
+    }
+
+    /** The indicator's type depends on the version of Boot. */
+    private String health() {
+        Object health = ReflectionTestUtils.invokeMethod(context.getBean("rscHealthIndicator"), "health");
+        Object status = ReflectionTestUtils.invokeMethod(health, "getStatus");
+        return status.toString();
+    }
+}
