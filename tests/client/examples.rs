@@ -159,3 +159,15 @@ async fn fencing_rejects_only_the_former_owners_write() {
     assert!(late.starts_with("rejected "), "{stdout}");
     assert!(earlier.iter().all(|line| line.starts_with("accepted ")), "{stdout}");
 }
+
+/// `make release-test` builds, tests and runs the project.
+#[test]
+fn java_guide_shows_the_code_of_its_project() {
+    let guide = include_str!("../../docs/guides/java.md");
+    let blocks = guide.split("```java\n").skip(1).map(|rest| rest.split_once("```").unwrap().0);
+    let files = [
+        include_str!("../../examples/java/src/main/java/billing/Billing.java"),
+        include_str!("../../examples/java/src/test/java/billing/BillingTest.java"),
+    ];
+    assert_eq!(Vec::from_iter(blocks), files.map(|file| &file[file.find("@SpringBoot").unwrap()..]));
+}

@@ -13,7 +13,7 @@ import org.springframework.context.annotation.Bean;
 public class Billing {
     record Order(String id, int amount) {}
 
-    // Listeners run on several threads. A message can arrive twice, so the order's ID is the key here.
+    // Listeners run on several threads. A message can arrive twice, so store it by the order's ID.
     final Map<String, Integer> invoices = new ConcurrentHashMap<>();
 
     public static void main(String[] arguments) {

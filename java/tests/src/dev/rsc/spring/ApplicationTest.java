@@ -211,7 +211,8 @@ class ApplicationTest {
         ProcessHandle.current().children()
                 .filter(process -> process.info().commandLine().orElse("").contains("--child"))
                 .forEach(ProcessHandle::destroyForcibly);
-        await().atMost(DEADLINE).pollDelay(Duration.ZERO).pollInterval(Duration.ofMillis(5)).until(() -> health().equals("DOWN"));
+        await().atMost(DEADLINE).pollDelay(Duration.ZERO).pollInterval(Duration.ofMillis(5))
+                .until(() -> health().equals("DOWN"));
         await().atMost(DEADLINE).until(() -> health().equals("UP"));
         rsc.publish("payloads", "c", new Order(10));
         servers.waitUntilConsumed("payloads", "g", DEADLINE);

@@ -39,7 +39,8 @@ class ConfiguredServersTest {
     @Test
     void variablesOfTheProductionSetupApply() {
         var options = optionsFor(
-                "RSC_COORDINATOR=https://a,https://b", "RSC_COORDINATOR_CA_FILE=ca", "RSC_USER=app", "RSC_PASSWORD=${x}",
+                "RSC_COORDINATOR=https://a,https://b", "RSC_COORDINATOR_CA_FILE=ca",
+                "RSC_USER=app", "RSC_PASSWORD=${x}",
                 "RSC_REDIS_URL=rediss://:a,b@a,rediss://b", "RSC_REDIS_MODE=sentinel", "RSC_REDIS_SENTINEL_MASTER=main",
                 "RSC_REDIS_USERNAME=user", "RSC_REDIS_PASSWORD_FILE=file", "RSC_REDIS_CA_FILE=ca", "RSC_TOKEN=");
         assertThat(options).isEqualTo("{coordinator=[https://a,https://b], coordinatorCaFile=ca, "
@@ -50,10 +51,13 @@ class ConfiguredServersTest {
 
     @Test
     void secretGoesOnlyToTheAddressOfItsSource() {
-        assertThat(optionsFor("rsc.coordinator=http://file", "RSC_TOKEN=secret")).isEqualTo("{coordinator=[http://file]}");
-        assertThat(optionsFor("rsc.redis.url=redis://file", "RSC_REDIS_PASSWORD=secret")).isEqualTo("{redis.urls=redis://file}");
+        assertThat(optionsFor("rsc.coordinator=http://file", "RSC_TOKEN=secret"))
+                .isEqualTo("{coordinator=[http://file]}");
+        assertThat(optionsFor("rsc.redis.url=redis://file", "RSC_REDIS_PASSWORD=secret"))
+                .isEqualTo("{redis.urls=redis://file}");
         assertThat(optionsFor("spring.data.redis.host=boot", "RSC_REDIS_PASSWORD=secret")).doesNotContain("secret");
-        assertThat(optionsFor("rsc.redis.url=redis://file", "rsc.redis.password=secret", "RSC_REDIS_URL=redis://variable"))
+        assertThat(optionsFor(
+                "rsc.redis.url=redis://file", "rsc.redis.password=secret", "RSC_REDIS_URL=redis://variable"))
                 .isEqualTo("{redis.urls=redis://variable}");
         assertThat(optionsFor("rsc.redis.url=redis://file", "rsc.redis.password=${SECRET}", "SECRET=chosen"))
                 .isEqualTo("{redis.password=chosen, redis.urls=redis://file}");
@@ -68,16 +72,20 @@ class ConfiguredServersTest {
     @Test
     void redisOfBootAppliesWithoutAnAddressOfOurOwn() {
         assertThat(optionsFor()).isEqualTo("{}");
-        assertThat(optionsFor("SPRING_DATA_REDIS_HOST=::1", "spring.data.redis.database=2", "spring.data.redis.password=pw"))
+        assertThat(optionsFor(
+                "SPRING_DATA_REDIS_HOST=::1", "spring.data.redis.database=2", "spring.data.redis.password=pw"))
                 .isEqualTo("{redis.password=pw, redis.urls=redis://[::1]:6379/2}");
-        assertThat(optionsFor("spring.data.redis.url=redis://p%40@boot:1", "spring.data.redis.ssl.enabled=true", "rsc.redis.ca-file=ca"))
+        assertThat(optionsFor(
+                "spring.data.redis.url=redis://p%40@boot:1", "spring.data.redis.ssl.enabled=true",
+                "rsc.redis.ca-file=ca"))
                 .isEqualTo("{redis.caFile=ca, redis.password=p@, redis.urls=rediss://boot:1}");
         assertThat(optionsFor("spring.data.redis.cluster.nodes=a:1,b:2"))
                 .isEqualTo("{redis.mode=cluster, redis.urls=[redis://a:1, redis://b:2]}");
         var sentinel = "spring.data.redis.sentinel.";
         assertThat(optionsFor(sentinel + "master=main", sentinel + "nodes=a:1", sentinel + "password=p@"))
                 .isEqualTo("{redis.mode=sentinel, redis.sentinelMaster=main, redis.urls=[redis://:p%40@a:1/0]}");
-        assertThat(optionsFor("spring.data.redis.password=boot", "spring.data.redis.host=boot", "rsc.redis.url=redis://own"))
+        assertThat(optionsFor(
+                "spring.data.redis.password=boot", "spring.data.redis.host=boot", "rsc.redis.url=redis://own"))
                 .isEqualTo("{redis.urls=redis://own}");
     }
 

@@ -89,7 +89,8 @@ class LifecycleTest {
     @Test
     void listenerThatCouldFailAndCommitIsRefused() {
         withoutServers.withUserConfiguration(DefaultRules.class, CommitsWhenInterrupted.class).run(context -> {
-            assertThat(context).getFailure().hasMessageContainingAll("InterruptedException", "rollbackFor = Exception.class");
+            assertThat(context).getFailure()
+                    .hasMessageContainingAll("InterruptedException", "rollbackFor = Exception.class");
         });
         withoutServers.withUserConfiguration(AlwaysRollsBack.class, CommitsWhenInterrupted.class).run(context -> {
             assertThat(context.getBean(RscListenerRegistry.class).isRunning()).isFalse();

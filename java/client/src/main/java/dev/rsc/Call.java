@@ -121,7 +121,8 @@ final class Call implements Runnable {
         }
         var isInShardOrder = receiver.isInShardOrder() || other.receiver.isInShardOrder();
         for (var own : deliveries) {
-            if (other.deliveries.stream().anyMatch(theirs -> overlap(own.message(), theirs.message(), isInShardOrder))) {
+            var message = own.message();
+            if (other.deliveries.stream().anyMatch(theirs -> overlap(message, theirs.message(), isInShardOrder))) {
                 return true;
             }
         }
@@ -152,7 +153,8 @@ final class Call implements Runnable {
             child.log.rememberFailure(receiver.stream(), receiver.group(), deliveries, error);
         }
         var text = chain.stream().map(Call::describe).collect(Collectors.joining(": "));
-        return Map.of(isPermanent ? "permanent" : "failed", text.substring(0, Math.min(text.length(), MAX_ERROR_LENGTH)));
+        var shortened = text.substring(0, Math.min(text.length(), MAX_ERROR_LENGTH));
+        return Map.of(isPermanent ? "permanent" : "failed", shortened);
     }
 
     private static String describe(Throwable error) {

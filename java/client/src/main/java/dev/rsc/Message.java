@@ -142,7 +142,8 @@ public final class Message<T> {
 
     /** Returns the trace context of the publish. */
     public Optional<TraceContext> traceContext() {
-        return Optional.ofNullable(delivery.traceparent()).map(parent -> new TraceContext(parent, delivery.tracestate()));
+        return Optional.ofNullable(delivery.traceparent())
+                .map(parent -> new TraceContext(parent, delivery.tracestate()));
     }
 
     /** Returns whether the handler should stop. Its thread has been interrupted, and its key waits until it returns. */

@@ -32,7 +32,10 @@ public final class RscProducer implements AutoCloseable {
     private static final long MAX_CALL_BYTES = 1 << 30;
     /** Runs the stages that an application adds to a future, which must not delay the child's lines. */
     private static final Executor CALLBACKS = new ForkJoinPool(
-            Math.max(2, Runtime.getRuntime().availableProcessors()), ForkJoinPool.defaultForkJoinWorkerThreadFactory, null, true);
+            Math.max(2, Runtime.getRuntime().availableProcessors()),
+            ForkJoinPool.defaultForkJoinWorkerThreadFactory,
+            /* handler= */ null,
+            /* asyncMode= */ true);
 
     private final Connection connection;
     private final Codec codec;
@@ -132,7 +135,8 @@ public final class RscProducer implements AutoCloseable {
             bytes += message.key.length + MESSAGE_OVERHEAD;
         }
         if (bytes > MAX_CALL_BYTES) {
-            throw new InvalidMessageException("nothing was published: one call takes 1 GiB or 500,000 messages at most");
+            throw new InvalidMessageException(
+                    "nothing was published: one call takes 1 GiB or 500,000 messages at most");
         }
         var body = new HashMap<String, Object>(Map.of("messages", encoded));
         traceContextOf(messages).ifPresent(trace -> {

@@ -35,8 +35,8 @@ final class WillSocket implements AutoCloseable {
                 socket.close();
             }
             Log.LOGGER.warn(
-                    "failed to create a socket in a temporary directory, so keys wait for the lease (15 s by default) if "
-                            + "this process crashes together with its child: {}",
+                    "failed to create a socket in a temporary directory, so keys wait for the lease "
+                            + "(15 s by default) if this process crashes together with its child: {}",
                     error.toString());
             return Optional.empty();
         }

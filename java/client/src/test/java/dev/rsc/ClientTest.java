@@ -126,7 +126,8 @@ class ClientTest {
                 LockSupport.park();
             }
         };
-        try (var consumer = consumer().concurrency(300).handlerTimeout(Duration.ofSeconds(2)).start(Order.class, handler)) {
+        try (var consumer =
+                consumer().concurrency(300).handlerTimeout(Duration.ofSeconds(2)).start(Order.class, handler)) {
             producer.close();
             deployment.waitUntilConsumed(stream, "g", DEADLINE);
         }
@@ -209,12 +210,14 @@ class ClientTest {
     @Test
     void programThatCannotRunNamesTheSetting(@TempDir Path directory) throws IOException {
         var program = directory.resolve("rsc");
-        var missing = assertThrows(ChildProcessException.class, () -> consumer().program(program).start(Order.class, message -> {}));
+        var missing = assertThrows(
+                ChildProcessException.class, () -> consumer().program(program).start(Order.class, message -> {}));
         assertTrue(missing.getMessage().endsWith("check the setting rsc.program"), missing.getMessage());
 
         Files.writeString(program, "#!/bin/sh\nsed -u '1s/\"version\":\"/&9/' | rsc \"$@\"\n");
         Files.setPosixFilePermissions(program, PosixFilePermissions.fromString("rwx------"));
-        var other = assertThrows(ChildProcessException.class, () -> consumer().program(program).start(Order.class, message -> {}));
+        var other = assertThrows(
+                ChildProcessException.class, () -> consumer().program(program).start(Order.class, message -> {}));
         assertTrue(other.getMessage().startsWith("the Java library has version 9"), other.getMessage());
     }
 

@@ -86,7 +86,8 @@ final class ConformanceWorker {
         var builder = configure(RscConsumer.builder("orders", "g"), command);
         var batches = command.path("batches");
         var consumer = batches.isObject()
-                ? builder.startBatches(JsonNode.class, JSON.convertValue(batches, Batches.class), ConformanceWorker::handle)
+                ? builder.startBatches(
+                        JsonNode.class, JSON.convertValue(batches, Batches.class), ConformanceWorker::handle)
                 : builder.start(JsonNode.class, message -> handle(List.of(message)));
         // The library's own hook stops the consumer. This one keeps the JVM until the report is printed.
         Runtime.getRuntime().addShutdownHook(new Thread(() -> {
@@ -175,7 +176,8 @@ final class ConformanceWorker {
                 case "status" -> describe(key.status());
                 case "retry" -> key.retry().count();
                 case "skip" -> key.skip(command.has("cancel") ? backlog.withCancel() : backlog).count();
-                case "deadLetters" -> key.deadLetters(JsonNode.class, 100).stream().map(ConformanceWorker::describe).toList();
+                case "deadLetters" ->
+                        key.deadLetters(JsonNode.class, 100).stream().map(ConformanceWorker::describe).toList();
                 default -> key.redrive();
             };
         }

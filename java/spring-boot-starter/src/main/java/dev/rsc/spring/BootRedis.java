@@ -39,7 +39,8 @@ record BootRedis(
 
     /** Returns nothing unless an address is configured. */
     Optional<RedisSettings> toSettings() {
-        if (url == null && host == null && port == null && sentinel == null && cluster == null && masterreplica == null) {
+        var hasServer = url != null || host != null || port != null;
+        if (!hasServer && sentinel == null && cluster == null && masterreplica == null) {
             return Optional.empty();
         }
         if (StringUtils.hasText(ssl.bundle())) {

@@ -51,7 +51,8 @@ final class ClientMeters implements MeterBinder, AutoCloseable {
                     values.remove(series);
                 }
             }
-            current.keySet().forEach(series -> meters.computeIfAbsent(series, added -> register(added, values, registry)));
+            current.keySet()
+                    .forEach(series -> meters.computeIfAbsent(series, added -> register(added, values, registry)));
         };
         Runnable guarded = () -> {
             try {
@@ -74,7 +75,8 @@ final class ClientMeters implements MeterBinder, AutoCloseable {
     }
 
     private static Map<Series, Double> parse(String text) {
-        var types = TYPE.matcher(text).results().collect(Collectors.toMap(type -> type.group(1), type -> type.group(2)));
+        var types = TYPE.matcher(text).results()
+                .collect(Collectors.toMap(type -> type.group(1), type -> type.group(2)));
         var samples = new HashMap<Series, Double>();
         SAMPLE.matcher(text).results().filter(sample -> types.containsKey(sample.group(1))).forEach(sample -> {
             var tags = Tags.empty();

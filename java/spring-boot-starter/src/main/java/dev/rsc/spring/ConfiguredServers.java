@@ -87,7 +87,8 @@ final class ConfiguredServers implements Servers {
             return Optional.of(used.toSettings());
         }
         var ofBoot = Binder.get(environment).bindOrCreate("spring.data.redis", BootRedis.class).toSettings();
-        if (used.hasSecret() || !used.mode().isEmpty() || (!String.join("", used.tls()).isEmpty() && ofBoot.isEmpty())) {
+        var hasTls = !String.join("", used.tls()).isEmpty();
+        if (used.hasSecret() || !used.mode().isEmpty() || (hasTls && ofBoot.isEmpty())) {
             throw new ConfigException("the properties rsc.redis.* require rsc.redis.url");
         }
         return ofBoot.map(used::withTls);

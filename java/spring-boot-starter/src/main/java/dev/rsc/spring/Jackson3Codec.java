@@ -13,7 +13,8 @@ import tools.jackson.databind.ObjectMapper;
 record Jackson3Codec(ObjectMapper mapper) implements Codec {
     /** Returns the codec for the application's mapper. It is a class of its own, because Jackson 3 is optional. */
     static Optional<Codec> find(ApplicationContext context) {
-        return Optional.ofNullable(context.getBeanProvider(ObjectMapper.class).getIfAvailable()).map(Jackson3Codec::new);
+        return Optional.ofNullable(context.getBeanProvider(ObjectMapper.class).getIfAvailable())
+                .map(Jackson3Codec::new);
     }
 
     @Override

@@ -44,7 +44,8 @@ final class Listener {
         group = environment.resolveRequiredPlaceholders(annotation.group());
         options = optionsOf(annotation, environment);
 
-        var parameter = ResolvableType.forType(GenericTypeResolver.resolveType(declared.getGenericParameterTypes()[0], type));
+        var parameter =
+                ResolvableType.forType(GenericTypeResolver.resolveType(declared.getGenericParameterTypes()[0], type));
         takesList = parameter.toClass() == List.class;
         var element = takesList ? parameter.getGeneric() : parameter;
         if (element.toClass().getName().equals("org.springframework.messaging.Message")) {

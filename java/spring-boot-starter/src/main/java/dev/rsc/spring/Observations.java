@@ -21,7 +21,9 @@ final class Observations {
     record Publish(Observation observation, Map<String, String> headers) {
         OutgoingMessage traced(OutgoingMessage message) {
             var parent = headers.get(TRACEPARENT);
-            return parent == null ? message : message.withTraceContext(new TraceContext(parent, headers.get(TRACESTATE)));
+            return parent == null
+                    ? message
+                    : message.withTraceContext(new TraceContext(parent, headers.get(TRACESTATE)));
         }
 
         void end(Throwable error) {
@@ -37,7 +39,8 @@ final class Observations {
     static Publish startPublish(String stream, ObservationRegistry registry) {
         var context = new SenderContext<Map<String, String>>(Map::put, Kind.PRODUCER);
         context.setCarrier(new HashMap<>());
-        var observation = describe(Observation.createNotStarted("rsc.publish", () -> context, registry), "send", stream);
+        var observation =
+                describe(Observation.createNotStarted("rsc.publish", () -> context, registry), "send", stream);
         return new Publish(observation.start(), context.getCarrier());
     }
 

@@ -87,7 +87,8 @@ public class RscAutoConfiguration {
         org.springframework.boot.health.contributor.HealthIndicator rscHealthIndicator(RscListenerRegistry listeners) {
             return () -> {
                 var problems = listeners.problems();
-                var health = org.springframework.boot.health.contributor.Health.status(problems.isEmpty() ? "UP" : "DOWN");
+                var health =
+                        org.springframework.boot.health.contributor.Health.status(problems.isEmpty() ? "UP" : "DOWN");
                 return health.withDetails(problems).build();
             };
         }

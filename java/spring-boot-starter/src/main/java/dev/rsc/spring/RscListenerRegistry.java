@@ -101,9 +101,11 @@ public final class RscListenerRegistry implements SmartInitializingSingleton, Sm
     private RscConsumer startConsumer(Listener listener, BatchHandler<Object> handler) {
         var builder = clients.configure(RscConsumer.builder(listener.stream, listener.group)).shutdownHook(false);
         listener.options.applyTo(builder);
-        var usesVirtualThreads = context.getEnvironment().getProperty("spring.threads.virtual.enabled", Boolean.class, false);
+        var usesVirtualThreads =
+                context.getEnvironment().getProperty("spring.threads.virtual.enabled", Boolean.class, false);
         if (usesVirtualThreads && Runtime.version().feature() >= FIRST_JAVA_WITH_VIRTUAL_THREADS) {
-            builder.threadFactory(new VirtualThreadTaskExecutor("rsc-" + listener.stream + "-").getVirtualThreadFactory());
+            builder.threadFactory(
+                    new VirtualThreadTaskExecutor("rsc-" + listener.stream + "-").getVirtualThreadFactory());
         }
         if (listener.takesList) {
             var batches = new Batches(listener.options.maxMessages(), listener.options.perKey());
@@ -113,7 +115,8 @@ public final class RscListenerRegistry implements SmartInitializingSingleton, Sm
     }
 
     private void warnIfDrainOutlastsShutdown(Listener listener) {
-        var phase = Binder.get(context.getEnvironment()).bind(SHUTDOWN_TIMEOUT, Duration.class).orElse(DEFAULT_SHUTDOWN_TIMEOUT);
+        var phase = Binder.get(context.getEnvironment()).bind(SHUTDOWN_TIMEOUT, Duration.class)
+                .orElse(DEFAULT_SHUTDOWN_TIMEOUT);
         if (listener.options.longestDrain().compareTo(phase) >= 0) {
             LOGGER.warn(
                     "a listener's drain can outlast the shutdown phase, after which Spring stops the beans that it "

@@ -45,7 +45,8 @@ public class RscTemplate implements AutoCloseable {
 
     /** Publishes several messages, keeping the order of each key. It is not atomic. */
     public List<Published> publishBatch(String stream, List<OutgoingMessage> messages) {
-        return observe(stream, publish -> producer(stream).publishBatch(messages.stream().map(publish::traced).toList()));
+        return observe(stream, publish ->
+                producer(stream).publishBatch(messages.stream().map(publish::traced).toList()));
     }
 
     /** Returns the client for the keys of a group. The template closes it. */
