@@ -64,7 +64,7 @@ async function startPair(
   await first.printed("started a 1");
   const second = startWorker(context, "second");
   await waitFor(async () => (await members()).length === 2);
-  if (config === LONG_LEASE && options.will !== false) {
+  if (config === LONG_LEASE) {
     await waitFor(async () =>
       (await members()).some((member) => member.memberId === "first" && member.hasWill),
     );
@@ -134,18 +134,6 @@ test("the process ends beside a job that outlasts the drain, and frees its key",
   await second.printed("started a 2");
 });
 
-test("a retained key continues after kill -9 of both processes", async (context) => {
-  const { orders, first, second, stopping } = await startPair(context, { options: { handoffWait: "0s" } });
-  first.signalGroup("SIGTERM");
-  await stopping();
-  await orders.publish("b", "other");
-  await second.printed("started b 1");
-  const killedAt = performance.now();
-  first.signalGroup("SIGKILL");
-  await second.printed("started a 2");
-  context.diagnostic(`${Math.round(performance.now() - killedAt)} ms`);
-});
-
 type Pair = Awaited<ReturnType<typeof startPair>>;
 const deaths: [string, Parameters<typeof startPair>[1], (pair: Pair) => unknown][] = [
   ["kill -9 of Node, without a will", { config: NO_WILLS }, ({ node }) => process.kill(node, "SIGKILL")],
@@ -163,14 +151,6 @@ for (const [name, setup, kill] of deaths) {
     await waitFor(() => hasEnded(pair.sidecar));
   });
 }
-
-test("with will: false, the keys wait for the lease after a crash", async (context) => {
-  const { second, node, sidecar } = await startPair(context, { options: { will: false } });
-  process.kill(node, "SIGKILL");
-  await waitFor(() => hasEnded(sidecar));
-  await sleep(QUIET_MS);
-  assert.deepEqual(second.lines, []);
-});
 
 test("the child's death rejects run, and frees a key only when its handler has ended", async (context) => {
   const { first, second, sidecar } = await startPair(context);

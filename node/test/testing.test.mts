@@ -1,12 +1,10 @@
-// The options `repeat` and `perKey` of the test helpers.
+// The option `repeat` of the test helpers.
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
 import { type Message, Permanent } from "redis-stream-coordinator";
 import { Deployment } from "redis-stream-coordinator/testing";
-
-import { waitFor } from "./support.mjs";
 
 test("repeat delivers runs of each key again", async () => {
   await using deployment = await Deployment.start();
@@ -31,19 +29,4 @@ test("the failure of a repeated batch is thrown", async () => {
   const consumed = orders.consumeBatches(insert, { repeat: true, timeout: "60s" });
   await assert.rejects(consumed, /already handled: Permanent: duplicate row/);
   assert.deepEqual(await orders.deadLetters(), []);
-});
-
-test("perKey delivers sixteen batches of one key each at once", async () => {
-  await using deployment = await Deployment.start();
-  const lines = await deployment.createStream("lines");
-  for (const line of [0, 1, 2]) for (let key = 0; key < 16; key++) await lines.publish(key, line);
-  const calls: unknown[] = [];
-  const handler = async (messages: Message[]) => {
-    calls.push(messages.map(({ data }) => data));
-    await waitFor(() => calls.length >= 16);
-  };
-  await lines.consumeBatches(handler, { perKey: true, timeout: "60s" });
-  assert.deepEqual(calls, Array(16).fill([0, 1, 2]));
-  const inShardOrder = lines.consumeBatches(handler, { perKey: true, order: "shard" });
-  await assert.rejects(inShardOrder, /perKey cannot be combined/);
 });

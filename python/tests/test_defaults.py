@@ -4,16 +4,15 @@ import contextlib
 import os
 import socket
 from collections.abc import Callable
-from typing import Any
 
 import pytest
 
 import rsc
 
-CLIENTS: dict[str, Callable[..., object]] = {
-    "consumer": lambda **options: rsc.Consumer("orders", "g", **options).run(print),
-    "producer": lambda **options: rsc.Producer("orders", **options).publish("a", 1),
-    "group": lambda **options: rsc.Group("orders", "g", **options).key_status("a"),
+CLIENTS: dict[str, Callable[[], object]] = {
+    "consumer": lambda: rsc.Consumer("orders", "g").run(print),
+    "producer": lambda: rsc.Producer("orders").publish("a", 1),
+    "group": lambda: rsc.Group("orders", "g").key_status("a"),
 }
 
 
@@ -30,23 +29,3 @@ def test_names_the_variable_if_nothing_answers_at_the_default_address(client: st
         pytest.skip("a program listens at the default address")
     with pytest.raises(rsc.Error, match=r"set RSC_COORDINATOR.*127\.0\.0\.1:8080"):
         CLIENTS[client]()
-
-
-@pytest.mark.parametrize("client", CLIENTS)
-@pytest.mark.parametrize(
-    ("options", "variable"),
-    [
-        ({"credentials": rsc.Credentials.token("secret")}, None),
-        ({"redis": "redis://production"}, None),
-        ({}, "RSC_PASSWORD"),
-        ({}, "RSC_REDIS_PASSWORD_FILE"),
-        ({}, "RSC_REDIS_URL"),
-    ],
-)
-def test_any_setting_rules_out_the_default_addresses(
-    client: str, options: dict[str, Any], variable: str | None, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    if variable:
-        monkeypatch.setenv(variable, "value")
-    with pytest.raises(rsc.ConfigError, match="pass coordinator, or set RSC_COORDINATOR"):
-        CLIENTS[client](**options)

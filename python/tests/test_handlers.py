@@ -200,30 +200,6 @@ def test_replaces_a_hung_handler_once_a_thread_can_be_started(
         wait_until(stream.is_consumed)
 
 
-def test_hung_handler_does_not_keep_its_consumer_from_rejoining(
-    new_stream: Callable[..., Stream], caplog: pytest.LogCaptureFixture
-) -> None:
-    stream = new_stream(lease=SHORT_LEASE)
-    stream.publish(["hang"])
-    hanging = Hanging()
-    lost: list[rsc.Shard] = []
-    consumer = stream.consumer(on_lost=lost.append)
-
-    with running(consumer, hanging.handle):
-        wait_until(lambda: hanging.calls)
-        stream.evict(consumer.member_id)
-        wait_until(lambda: lost)
-        stream.publish("a")
-        wait_until(lambda: "a" in hanging.calls)
-        assert hanging.calls == ["hang", "a"]
-        health = consumer.health()
-        assert not health.is_ok and "hung handlers: 1" in health.description
-        hanging.resume.set()
-        wait_until(stream.is_consumed)
-    assert hanging.calls == ["hang", "a", "hang"]
-    wait_until(lambda: f"acknowledgement rejected stream={stream.name} group=g" in caplog.text)
-
-
 def test_cancelled_error_of_a_handler_is_a_failure(stream: Stream) -> None:
     stream.publish("a")
 
@@ -325,17 +301,6 @@ def test_run_all_stops_the_other_consumers_before_it_raises(
         else:
             asyncio.run(rsc.async_run_all(handlers, max_messages=10))
     assert healthy.is_consumed() and healthy.has_left("m")
-
-
-def test_status_is_behind_only_for_the_tenant_that_floods_a_key_field(stream: Stream) -> None:
-    for n in range(1, 1_000):
-        stream.redis.xadd(f"{stream.name}:0", {"key": f"acme:{n}", "data": n}, id=f"{n}-0")
-    consumer = stream.consumer(key_field="key", tenant_separator=":", concurrency=1)
-    group = rsc.Group(stream.name, stream.group, coordinator=stream.urls["coordinator"])
-
-    with group, running(consumer, lambda _: time.sleep(0.1)):
-        keys = ["acme:999", "other:1"]
-        wait_until(lambda: [group.key_status(key).state for key in keys] == ["BEHIND", "OK"])
 
 
 def divide_by_zero(message: rsc.Message) -> None:

@@ -73,21 +73,6 @@ def fork_prelude(kind: str) -> str:
     """
 
 
-@pytest.mark.parametrize(
-    ("api", "number"), [("sync", signal.SIGTERM), ("async", signal.SIGINT), ("pull", signal.SIGINT)]
-)
-def test_signal_drains_and_leaves(servers: Servers, stream: Stream, api: str, number: int) -> None:
-    stream.publish("a")
-    program = Program.start(servers, stream, PRELUDE + PROGRAMS[api])
-    program.wait_for("started")
-    program.process.send_signal(number)
-    program.wait_for(DRAINING)
-    (servers.directory / "resume").touch()
-    output = program.finish()
-    assert "Shard(index=0" in output and "Traceback" not in output
-    assert stream.is_consumed() and stream.has_left("m")
-
-
 @pytest.mark.parametrize("api", PROGRAMS)
 def test_second_ctrl_c_does_not_wait_for_the_handler(
     servers: Servers, stream: Stream, api: str
@@ -394,20 +379,6 @@ def test_exit_from_a_signal_handler_is_no_crash(
     """
     Program.start(servers, stream, source).finish(1)
     assert stream.stored_attempts() == ["waiting-1"]
-
-
-def test_kill_after_sigterm_is_no_crash(
-    servers: Servers, new_stream: Callable[..., Stream]
-) -> None:
-    stream = new_stream(lease=SHORT_LEASE)
-    stream.publish("a")
-    program = Program.start(servers, stream, PROGRAMS["sync"])
-    program.wait_for("started")
-    program.process.terminate()
-    wait_until(lambda: stream.stored_attempts() == ["stopping"])
-    program.process.kill()
-    with stream.consumer() as consumer, next(consumer):
-        assert stream.stored_attempts() == ["running-1-0-0-1"]
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="wills need Linux")

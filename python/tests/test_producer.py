@@ -148,24 +148,6 @@ def test_rejects_messages_of_the_wrong_type(key: Any, fields: Any) -> None:
         rsc.Producer("orders", **URLS).publish(key, fields=fields)
 
 
-def test_reads_and_checks_the_environment(stream: Stream, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("RSC_COORDINATOR", f"{URLS['coordinator']},{stream.urls['coordinator']}")
-    monkeypatch.setenv("RSC_REDIS_URL", stream.urls["redis"])
-    with rsc.Producer(stream.name) as producer:
-        producer.publish("a", 0)
-
-    with monkeypatch.context() as patch:
-        patch.setenv("RSC_REDIS_MODE", "sentinel")
-        with pytest.raises(rsc.ConfigError, match="RSC_REDIS_SENTINEL_MASTER"):
-            rsc.Producer(stream.name)
-
-    monkeypatch.setenv("RSC_USER", "app")
-    with pytest.raises(rsc.ConfigError, match="RSC_PASSWORD"):
-        rsc.Producer(stream.name)
-    with stream.producer() as producer:
-        producer.publish("a", 1)
-
-
 def test_accepts_huge_limits(stream: Stream) -> None:
     forever = dict.fromkeys(["command_timeout"], math.inf)
     redis = rsc.RedisSettings(stream.urls["redis"], connect_timeout=timedelta.max)

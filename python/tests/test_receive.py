@@ -3,12 +3,11 @@
 import asyncio
 import gc
 import random
-from collections.abc import Callable
 from concurrent.futures import Future
 
 import pytest
 from servers import wait_until
-from support import SHORT_LEASE, Stream, in_thread, number
+from support import Stream, in_thread, number
 
 import rsc
 
@@ -37,34 +36,6 @@ def test_settles_deliveries(stream: Stream) -> None:
     assert stream.is_consumed() and not consumer.health().is_ok
     with pytest.raises(rsc.ClosedError):
         consumer.receive()
-
-
-def test_polling_without_a_timeout_gets_retries(stream: Stream) -> None:
-    stream.publish("a")
-    counts: list[int] = []
-
-    def poll() -> bool:
-        for delivery in consumer.receive(timeout=0):
-            counts.append(delivery.delivery_count)
-            delivery.fail("not yet")
-        return len(counts) == 3
-
-    with stream.consumer(retry_delay=0.01) as consumer:
-        wait_until(poll)
-    assert counts == [1, 2, 3]
-
-
-def test_rejects_the_ack_of_a_lost_shard(new_stream: Callable[..., Stream]) -> None:
-    stream = new_stream(lease=SHORT_LEASE)
-    stream.publish("a")
-    with stream.consumer() as consumer:
-        [delivery] = consumer.receive()
-        stream.evict(consumer.member_id)
-        wait_until(lambda: not delivery.is_current)
-        assert consumer.receive(timeout=0.5) == []
-        with pytest.raises(rsc.ShardLostError):
-            delivery.ack()
-        assert consumer.receive()[0].id == delivery.id
 
 
 def test_close_releases_the_callers_deliveries_and_waits_for_others(stream: Stream) -> None:

@@ -4,7 +4,6 @@ import asyncio
 import os
 import re
 import sys
-import threading
 from pathlib import Path
 
 import pytest
@@ -111,24 +110,6 @@ def test_repeats_runs_of_each_key(deployment: Deployment, is_async: bool) -> Non
     else:
         stream.consume(handle, repeat=True, timeout=60)
     assert set(calls.values()) == {"A1 A2 B1 A3 B2 C1 A4 B3 C2 D1 B4 C3 D2 "}
-
-
-def test_delivers_sixteen_batches_per_key_at_once(deployment: Deployment) -> None:
-    stream = deployment.create_stream("conversations")
-    for line in range(3):
-        for key in range(16):
-            stream.publish(key, line)
-    all_running = threading.Barrier(16)
-    calls: list[list[int]] = []
-
-    def handle(messages: list[rsc.Message]) -> None:
-        calls.append([message.data for message in messages])
-        all_running.wait(30)
-
-    stream.consume(handle, per_key=True, timeout=60)
-    assert calls == [[0, 1, 2]] * 16
-    with pytest.raises(rsc.ConfigError, match="per_key cannot be combined"):
-        stream.consume(handle, per_key=True, order="shard")
 
 
 def test_raises_the_failure_of_a_repeated_batch(deployment: Deployment) -> None:

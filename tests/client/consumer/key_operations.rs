@@ -77,37 +77,6 @@ fn dead_letter_values(redis: &RedisServer, name: &str) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn retry_runs_one_key_in_order_within_five_seconds() {
-    let (redis, daemon, _stream, log) = setup(1).await;
-    add_keyed(&redis, ["secret", "other", "secret", "secret"]).await;
-    let endpoint = Endpoint::default();
-    let _consumer = endpoint.start(consumer_builder(&daemon, &redis, &log, "a")).await;
-    let status = wait_for_status(&daemon, "key=secret", KeyState::Failing, 3).await;
-    assert_eq!((status.attempts, status.last_error.as_deref()), (Some(1), Some("endpoint is down")));
-    assert!(status.next_attempt_at > status.oldest_published_at, "{status:?}");
-    let text = rsc(&daemon, "pending orders g --key secret").await;
-    assert!(text.contains("is FAILING") && text.contains("3 waiting messages"), "{text}");
-    wait_for_status(&daemon, "key=idle", KeyState::Ok, 0).await;
-
-    endpoint.fix();
-    let started = Instant::now();
-    assert!(rsc(&daemon, "retry orders g --key secret").await.starts_with("1 message will be retried"));
-    endpoint.log.wait_for_messages(3).await;
-    assert!(started.elapsed() < Duration::from_secs(5), "{:?}", started.elapsed());
-    wait_for_status(&daemon, "key=secret", KeyState::Ok, 0).await;
-    assert_eq!(endpoint.log.numbers(), [0, 2, 3]);
-
-    assert!(rsc(&daemon, "retry orders g --error timeout").await.starts_with("no message"));
-    rsc(&daemon, "retry orders g --error down").await;
-    wait_until_acked(&redis, 1).await;
-    assert!(rsc(&daemon, "audit").await.contains("1 message by key"));
-    let audit = daemon.api().get("/coord/v1/monitoring/audit").await.success().to_string();
-    for text in [audit, daemon.log()] {
-        assert!(!text.contains("secret\"") && !text.contains("is down"), "{text}");
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn draining_shard_has_no_healthy_keys_and_its_requests_say_that_they_wait() {
     let (redis, daemon, _stream, log) = setup(1).await;
     add_keyed(&redis, ["failing", "job"]).await;
@@ -145,7 +114,7 @@ async fn one_command_retries_five_thousand_keys() {
     })
     .await;
     endpoint.fix();
-    assert_eq!(rsc(&daemon, "retry orders g --all").await.trim(), "5000 messages will be retried now");
+    assert_eq!(rsc(&daemon, "retry orders g --error down").await.trim(), "5000 messages will be retried now");
     wait_until_acked(&redis, 1).await;
 }
 

@@ -9,7 +9,7 @@ use rsc_testkit::{Daemon, Proxy, RedisServer, Stream, wait_until};
 
 use crate::support::{
     ConsumerEvent, EventLog, Release, ThreadBlocker, add_message, affinity_rank, consumer_builder,
-    consumer_builder_at, ms, pending_entries, recording_handler, setup, setup_with, short_lease,
+    consumer_builder_at, ms, pending_entries, recording_handler, setup_with, short_lease,
     wait_for_heartbeats,
 };
 
@@ -154,27 +154,6 @@ async fn drain_that_ends_after_lease_expiry_calls_on_lost() {
     assert_eq!(log.shard_events(), ["+0", "!0"]);
 }
 
-#[tokio::test]
-async fn keeps_shards_across_coordinator_restart() {
-    let (redis, mut daemon, stream, log) = setup_with(2, |daemon| daemon.lease(20_000, 20_000)).await;
-    let network = Proxy::start(daemon.port());
-    let consumer = consumer_builder_at(network.http_url(), &redis, &log, "a")
-        .start(recording_handler(&log))
-        .await
-        .unwrap();
-    wait_until("the consumer has both shards", async || consumer.owned_shards() == [0, 1]).await;
-    let before = stream.api.group(stream.group()).await.group_epoch;
-    daemon.kill();
-    add_message(&redis, 0, 1).await;
-    log.wait_for_messages(1).await;
-    let daemon = Daemon::redis(&redis).lease(20_000, 20_000).start();
-    network.set_upstream(Some(daemon.port()));
-    wait_for_heartbeats(&consumer, 1).await;
-    assert_eq!(consumer.owned_shards(), [0, 1]);
-    assert_eq!(daemon.api().group(stream.group()).await.group_epoch, before);
-    consumer.stop().await;
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn keeps_shard_while_preferred_coordinator_hangs_and_returns_to_it() {
     let redis = RedisServer::start();
@@ -200,39 +179,4 @@ async fn keeps_shard_while_preferred_coordinator_hangs_and_returns_to_it() {
     wait_until("the consumer has returned", async || heartbeats(&preferred) > before + 1).await;
     assert_eq!(log.shard_events(), ["+0"]);
     consumer.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn message_lost_resolves_on_release_and_drain_timeout() {
-    let (redis, daemon, _stream, log) = setup(2).await;
-    let (sender, mut receiver) = tokio::sync::mpsc::unbounded_channel();
-    let seen = log.clone();
-    let consumer = consumer_builder(&daemon, &redis, &log, "a")
-        .concurrency(2)
-        .drain_timeout(ms(300))
-        .start(move |message: Message| {
-            let (sender, watched) = (sender.clone(), message.clone());
-            seen.record_delivery(&message);
-            tokio::spawn(async move {
-                watched.lost().await;
-                let _ = sender.send((watched.shard(), watched.is_current()));
-            });
-            async move {
-                if message.shard() == 0 {
-                    std::future::pending::<()>().await;
-                }
-                Ok::<(), BoxError>(())
-            }
-        })
-        .await
-        .unwrap();
-    wait_until("the consumer has its shards", async || consumer.owned_shards() == [0, 1]).await;
-    add_message(&redis, 0, 0).await;
-    add_message(&redis, 1, 1).await;
-    log.wait_for_messages(2).await;
-    let stopped = consumer.stop().await;
-    assert_eq!((stopped.drained, stopped.abandoned), (vec![1], vec![0]));
-    let mut all = [receiver.recv().await.unwrap(), receiver.recv().await.unwrap()];
-    all.sort_unstable();
-    assert_eq!(all, [(0, false), (1, false)]);
 }

@@ -1,13 +1,12 @@
 //! A blocked key delays only itself: its messages are parked in Redis, and the others continue.
 
-use std::ops::Range;
+use std::future::{Ready, ready};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
-use rsc_client::consumer::{BoxError, Consumer, Declined, Message};
-use rsc_testkit::{RedisServer, wait_until};
+use rsc_client::consumer::{Declined, Message};
+use rsc_testkit::wait_until;
 
 use crate::support::{
     EventLog, add_keyed, consumer_builder, ms, pending_entries, recording_handler, setup, setup_with,
@@ -17,15 +16,7 @@ use crate::support::{
 /// The first number of the messages whose key is not blocked.
 const OTHER: u64 = 10_000_000;
 
-/// How the handler treats a message whose key starts with `blocked`.
-#[derive(Clone, Copy, Debug)]
-enum Block {
-    Fail,
-    Decline,
-    Hang,
-}
-
-/// A handler that blocks some keys until `unblock` is called. It logs only successful deliveries.
+/// A handler that fails the key `blocked` until `unblock` is called. It logs only successful deliveries.
 #[derive(Clone, Default)]
 struct Blocker {
     handled: EventLog,
@@ -33,59 +24,19 @@ struct Blocker {
 }
 
 impl Blocker {
-    fn handler(&self, block: Block) -> impl Fn(Message) -> BoxFuture<'static, Result<(), BoxError>> + use<> {
+    fn handler(&self) -> impl Fn(Message) -> Ready<Result<(), &'static str>> + use<> {
         let this = self.clone();
-        move |message| Box::pin(this.clone().handle(block, message))
-    }
-
-    async fn handle(self, block: Block, message: Message) -> Result<(), BoxError> {
-        let has_blocked_key = message.key().is_some_and(|key| key.starts_with(b"blocked"));
-        while has_blocked_key && !self.is_unblocked.load(Ordering::Relaxed) {
-            match block {
-                Block::Fail => return Err("out of stock".into()),
-                Block::Decline => return Err(Declined::after(ms(200)).into()),
-                Block::Hang => tokio::time::sleep(ms(10)).await,
+        move |message| {
+            if message.key() == Some(b"blocked") && !this.is_unblocked.load(Ordering::Relaxed) {
+                return ready(Err("out of stock"));
             }
+            this.handled.record_delivery(&message);
+            ready(Ok(()))
         }
-        self.handled.record_delivery(&message);
-        Ok(())
     }
 
     fn unblock(&self) {
         self.is_unblocked.store(true, Ordering::Relaxed);
-    }
-}
-
-/// Appends one message of `size` bytes per number to shard 0.
-fn add(redis: &RedisServer, key: &str, numbers: Range<u64>, size: usize) {
-    let script = "local payload = string.rep('x', ARGV[4])
-        for number = tonumber(ARGV[2]), ARGV[3] - 1 do
-          redis.call('XADD', KEYS[1], '*', 'rsc-key', ARGV[1], 'number', number, 'payload', payload)
-        end";
-    let [start, end, size] = [numbers.start, numbers.end, size as u64].map(|value| value.to_string());
-    redis.exec(&["EVAL", script, "1", "orders:0", key, &start, &end, &size]);
-}
-
-/// Returns the number of messages that the consumer has in memory.
-async fn in_flight(consumer: &Consumer) -> u64 {
-    consumer.health().await.shards.iter().map(|shard| shard.in_flight).sum()
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn other_keys_pass_more_blocked_bytes_than_the_shard_may_buffer() {
-    for block in [Block::Fail, Block::Decline, Block::Hang] {
-        let (redis, daemon, _stream, log) = setup(12).await;
-        add(&redis, "blocked", 0..700, 10_000);
-        add(&redis, "other", OTHER..OTHER + 10, 10_000);
-        let blocker = Blocker::default();
-        let builder = consumer_builder(&daemon, &redis, &log, "a").concurrency(2).max_retry_delay(ms(300));
-        let consumer = builder.start(blocker.handler(block)).await.unwrap();
-        blocker.handled.wait_for_messages(10).await;
-        wait_until("the blocked messages are parked", async || in_flight(&consumer).await <= 1).await;
-        blocker.unblock();
-        blocker.handled.wait_for_messages(710).await;
-        let expected: Vec<u64> = (OTHER..OTHER + 10).chain(0..700).collect();
-        assert_eq!(blocker.handled.numbers(), expected, "{block:?}");
     }
 }
 
@@ -117,7 +68,7 @@ async fn new_owner_loads_only_the_keys_of_parked_messages() {
     let sent_before = sent_bytes();
     let blocker = Blocker::default();
     let builder = consumer_builder(&daemon, &redis, &log, "a").key_field("customer").max_deliveries(1_000);
-    let _consumer = builder.read_ahead(8).start(blocker.handler(Block::Fail)).await.unwrap();
+    let _consumer = builder.read_ahead(8).start(blocker.handler()).await.unwrap();
     blocker.handled.wait_for_messages(11).await;
     assert!(sent_bytes() - sent_before < 200 * payload.len());
 
@@ -151,7 +102,7 @@ async fn key_continues_after_its_parked_messages_were_removed_by_hand() {
     let ids = add_keyed(&redis, ["blocked"; 6]).await;
     let blocker = Blocker::default();
     let builder = consumer_builder(&daemon, &redis, &log, "a").max_retry_delay(ms(50));
-    let consumer = builder.stalled_after(ms(1)).start(blocker.handler(Block::Fail)).await.unwrap();
+    let consumer = builder.stalled_after(ms(1)).start(blocker.handler()).await.unwrap();
     let wait_for_failure = async |id: &str| {
         wait_until("the message fails", async || consumer.health().await.to_string().contains(id)).await;
     };

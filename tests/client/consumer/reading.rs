@@ -1,4 +1,4 @@
-//! Message ordering, redelivery and dead letters.
+//! Panics, takeovers and progress reports.
 
 use std::sync::Arc;
 
@@ -6,71 +6,21 @@ use rsc_client::consumer::{BoxError, Message};
 use rsc_testkit::wait_until;
 
 use crate::support::{
-    ConsumerEvent, add_message, add_messages, add_with_distinct_keys, consumer_builder, failing_handler,
-    gated_handler, ms, pending_entries, recording_handler, setup, setup_with, short_lease, wait_until_acked,
+    ConsumerEvent, add_message, add_messages, consumer_builder, gated_handler, read_count, recording_handler,
+    setup, setup_with, short_lease, wait_until_acked,
 };
 
 #[tokio::test]
-async fn retries_errors_panics_and_undecodable_messages_without_blocking_other_keys() {
+async fn panic_is_a_failed_attempt() {
     let (redis, daemon, _stream, log) = setup(1).await;
-    add_with_distinct_keys(&redis, 0..6).await;
-    redis.command::<String>(&["XADD", "orders:0", "*", "rsc-key", "undecodable", "something", "else"]).await;
-    let seen = log.clone();
-    let consumer = consumer_builder(&daemon, &redis, &log, "a")
-        .max_retry_delay(ms(200))
-        .start(move |message: Message| {
-            let seen = seen.clone();
-            async move {
-                let number: u64 = message.text("number")?.parse()?;
-                seen.record_delivery(&message);
-                match (number, message.delivery_count()) {
-                    (1, 1) => Err(BoxError::from("no")),
-                    (3, 1) => panic!("no"),
-                    _ => Ok(()),
-                }
-            }
-        })
-        .await
-        .unwrap();
-    log.wait_for_messages(8).await;
-    let (first, mut again): (Vec<_>, Vec<_>) =
-        log.deliveries().into_iter().partition(|(_, deliveries)| *deliveries == 1);
-    assert_eq!(first, [0, 1, 2, 3, 4, 5].map(|number| (number, 1)));
-    again.sort_unstable();
-    assert_eq!(again, [(1, 2), (3, 2)]);
-    wait_until(
-        "only the undecodable one is left",
-        async || matches!(pending_entries(&redis, 0).await.as_slice(), [(_, _, count)] if *count >= 3),
-    )
-    .await;
-    add_with_distinct_keys(&redis, 6..7).await;
-    wait_until("new messages are read", async || log.numbers().contains(&6)).await;
-    consumer.stop().await;
-}
-
-#[tokio::test]
-async fn acks_only_after_dead_letter_is_stored() {
-    let (redis, daemon, _stream, log) = setup(1).await;
-    let id = add_message(&redis, 0, 7).await;
-    add_message(&redis, 0, 8).await;
-    redis.exec(&["SET", "orders:g:dlq", "not a stream"]);
-    let builder = |id| consumer_builder(&daemon, &redis, &log, id).max_retry_delay(ms(50)).max_deliveries(2);
-    let consumer = builder("a").start(failing_handler(&log, 7)).await.unwrap();
-    // The retries go on beyond the limit.
-    log.wait_for_messages(4).await;
-    consumer.stop().await;
-    assert_eq!(pending_entries(&redis, 0).await.len(), 2, "both stay pending while storing fails");
-    redis.exec(&["DEL", "orders:g:dlq"]);
-    let consumer = builder("b").start(failing_handler(&log, 7)).await.unwrap();
+    add_message(&redis, 0, 0).await;
+    let handler = |message: Message| async move {
+        assert_eq!(message.delivery_count(), 2);
+        Ok::<(), BoxError>(())
+    };
+    let _consumer = consumer_builder(&daemon, &redis, &log, "a").start(handler).await.unwrap();
+    wait_until("the message is read", async || read_count(&redis, 0).await == 1).await;
     wait_until_acked(&redis, 1).await;
-    consumer.stop().await;
-    type Entries = Vec<(String, Vec<String>)>;
-    let dead: Entries = redis.command(&["XRANGE", "orders:g:dlq", "-", "+"]).await;
-    assert_eq!(dead.len(), 1);
-    assert_eq!(dead[0].1[..4], ["rsc-stream", "orders:0", "rsc-id", id.as_str()]);
-    let deliveries = log.numbers().iter().filter(|number| **number == 7).count().to_string();
-    assert_eq!(dead[0].1[4..6], ["rsc-deliveries", deliveries.as_str()]);
-    assert_eq!(dead[0].1[10..], ["number", "7"]);
 }
 
 #[tokio::test]

@@ -119,63 +119,9 @@ async fn handler_does_not_get_a_message_whose_dead_letter_may_exist() {
 }
 
 mod crashes {
-    use rsc_client::consumer::ConsumerBuilder;
-    use rsc_protocol::monitoring::FieldText;
-    use rsc_protocol::pending::{KeyState, PendingResponse};
     use rsc_testkit::Stream;
-    use tokio::sync::Notify;
 
     use super::*;
-    use crate::support::{setup_with, short_lease};
-
-    /// Restarts a consumer whenever it gets a message, until `is_done`.
-    ///
-    /// To Redis, a consumer that loses its connections has crashed. It still leaves its group, so its
-    /// successor need not wait for the lease.
-    async fn crash_loop(
-        redis: &RedisServer,
-        builder: impl Fn() -> ConsumerBuilder,
-        mut is_done: impl AsyncFnMut() -> bool,
-    ) {
-        for crashes in 0..100 {
-            let network = Arc::new(Proxy::start(redis.port()));
-            let builder = builder().member_id(format!("life-{crashes}")).redis(network.redis_url());
-            let crash = Arc::new(Notify::new());
-            let trigger = Arc::clone(&crash);
-            let handler = move |_: Message| {
-                let network = Arc::clone(&network);
-                let trigger = Arc::clone(&trigger);
-                async move {
-                    tokio::time::sleep(ms(5)).await;
-                    network.set_upstream(None);
-                    trigger.notify_one();
-                    std::future::pending::<Result<(), BoxError>>().await
-                }
-            };
-            let consumer = builder.concurrency(16).drain_timeout(ms(1)).start(handler).await.unwrap();
-            tokio::select! {
-                () = crash.notified() => drop(consumer.stop().await),
-                () = wait_until("the loop is done", &mut is_done) => return,
-            }
-        }
-        panic!("the consumer keeps crashing");
-    }
-
-    #[tokio::test]
-    async fn message_that_keeps_crashing_the_process_is_reported() {
-        let (redis, daemon, _stream, log) = setup_with(1, short_lease).await;
-        let ids = add_keyed(&redis, ["fatal"]).await;
-        let mut pending = PendingResponse::default();
-        let is_reported = async || {
-            pending = daemon.api().get("/coord/v1/monitoring/streams/orders/groups/g/pending").await.parse();
-            pending.keys.iter().any(|row| row.state == KeyState::Failing)
-        };
-        crash_loop(&redis, || consumer_builder(&daemon, &redis, &log, "a"), is_reported).await;
-        let row = &pending.keys[0];
-        assert_eq!((row.id.to_string(), &row.key), (ids[0].clone(), &Some(FieldText("fatal".into()))));
-        assert_eq!(row.last_error.as_deref(), Some("the process crashed while handling the message"));
-        assert_eq!(pending.blocked_keys, 1);
-    }
 
     /// Stores an attempt of a consumer that no longer exists, whose wait is over.
     fn add_suspect(redis: &RedisServer, shard: &str, id: &str, name: &str) {

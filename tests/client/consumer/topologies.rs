@@ -1,4 +1,4 @@
-//! The consumer on Redis Cluster and Sentinel.
+//! The consumer on Redis Cluster. The `failover` tests cover Sentinel.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -6,7 +6,7 @@ use std::ops::ControlFlow;
 use rsc_client::consumer::{Consumer, ConsumerBuilder, Message};
 use rsc_client::{ConnectionSettings, RedisMode};
 use rsc_protocol::keys::shard_key;
-use rsc_testkit::{Daemon, Hook, Proxy, RedisCluster, RedisSentinel, RedisServer, Stream, Tool, wait_until};
+use rsc_testkit::{Daemon, Hook, Proxy, RedisCluster, RedisServer, Stream, Tool, wait_until};
 
 use crate::support::{EventLog, ms};
 
@@ -176,49 +176,6 @@ async fn idle_shard_notices_its_frozen_master_after_its_neighbors_have_left() {
 
     wait_for_all(&log, 0..1).await;
     assert!(added_at.elapsed() < ms(2 * LEASE_MS), "waited {:?}", added_at.elapsed());
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn follows_sentinel_failover() {
-    let redis = RedisSentinel::start();
-    let daemon = Daemon::builder(&["--redis-mode", "sentinel"])
-        .set("redis", "urls", &redis.sentinel_urls().join(","))
-        .set("redis", "sentinel-master", redis.name())
-        .lease(30_000, 40_000)
-        .start();
-    let _stream = Stream::create(&daemon.api(), "orders", 2, &["g"]).await;
-    let settings = ConnectionSettings {
-        mode: RedisMode::Sentinel { master: redis.name().to_owned() },
-        urls: redis.sentinel_urls(),
-        ..ConnectionSettings::new("")
-    };
-    let log = EventLog::default();
-    let consumer = start(consumer(&daemon, settings), &log).await;
-    wait_until("the consumer has both shards", async || consumer.owned_shards() == [0, 1]).await;
-    let add = |redis: &RedisSentinel, number: u64| {
-        let key = shard_key("orders", u32::try_from(number % 2).unwrap());
-        let master = redis.server(redis.master());
-        let _: String = master.query(&["XADD", &key, "*", "number", &number.to_string()]);
-    };
-    for number in 0..20 {
-        add(&redis, number);
-    }
-    wait_for_all(&log, 0..20).await;
-    let redis = tokio::task::spawn_blocking(move || {
-        redis.wait_until_healthy();
-        let master = redis.master();
-        redis.kill(master);
-        redis.wait_for_promotion(master);
-        redis
-    })
-    .await
-    .unwrap();
-    for number in 20..40 {
-        add(&redis, number);
-    }
-    wait_for_all(&log, 0..40).await;
-    consumer.stop().await;
-    drop(redis);
 }
 
 /// Makes Redis reject every blocking read, as one that keeps the shards in different slots does.

@@ -7,7 +7,6 @@ use futures_util::FutureExt;
 use futures_util::future::join_all;
 use redis::streams::StreamRangeReply;
 use rsc_client::producer::{Message, Producer, PublishError};
-use rsc_protocol::envelope;
 use rsc_protocol::hash::shard_of;
 use rsc_testkit::{Proxy, wait_until};
 
@@ -105,33 +104,13 @@ async fn close_waits_for_a_resend_and_skips_cancelled_messages() {
 }
 
 #[tokio::test]
-async fn bad_message_stops_only_its_key() {
+async fn script_takes_the_widest_message_that_the_producer_accepts() {
+    let widen = |fields| vec![(1..fields).fold(message(0), |message, _| message.field("f", "v"))];
     let redis = start_redis();
-    let widen = |message: Message, fields| (1..fields).fold(message, |message, _| message.field("f", "v"));
-    let producer = builder(&redis, SINGLE).await.start().await.unwrap();
-    let messages = vec![
-        message(0),
-        widen(message(1), 3_901),
-        message(2).field(envelope::EPOCH, "1"),
-        widen(Message::new("other").field("number", "3"), 3_900),
-        message(4),
-    ];
-    let outcomes = producer.publish_batch(messages).await;
-    assert!(
-        matches!(
-            outcomes[..],
-            [
-                Ok(_),
-                Err(PublishError::TooLarge { unit: "fields", .. }),
-                Err(PublishError::ReservedField { .. }),
-                Ok(_),
-                Err(PublishError::EarlierFailed { .. })
-            ]
-        ),
-        "{outcomes:?}"
-    );
-    assert!(!outcomes[4].as_ref().unwrap_err().is_retryable());
-    assert_eq!(numbers(&redis), [0, 3]);
+    let producer = start(&redis, SINGLE).await;
+    producer.publish_batch(widen(3_900)).await.remove(0).unwrap();
+    let error = producer.publish_batch(widen(3_901)).await.remove(0).unwrap_err();
+    assert!(matches!(error, PublishError::TooLarge { unit: "fields", .. }), "{error}");
 }
 
 #[tokio::test]

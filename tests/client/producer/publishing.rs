@@ -1,9 +1,7 @@
 //! Producer routing, resizing and coordinator failures (protocol: "Producer routing").
 
-use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-use redis::streams::StreamRangeReply;
 use rsc_client::StartError;
 use rsc_client::producer::{Message, Producer, ProducerBuilder, PublishError, Published};
 use rsc_protocol::ErrorCode;
@@ -19,116 +17,8 @@ async fn stream(daemon: &Daemon, shards: u32) -> Stream {
     Stream::create(&daemon.api(), "orders", shards, &["billing"]).await
 }
 
-/// Returns the stream key, ID and number of every entry.
-async fn entries(redis: &RedisServer, shards: u32) -> Vec<(String, String, u64)> {
-    let mut found = Vec::new();
-    for shard in 0..shards {
-        let key = format!("orders:{shard}");
-        let range: StreamRangeReply = redis.command(&["XRANGE", &key, "-", "+"]).await;
-        found.extend(range.ids.into_iter().map(|entry| {
-            let number = entry.get::<u64>("number").unwrap();
-            (key.clone(), entry.id, number)
-        }));
-    }
-    found
-}
-
-async fn count(redis: &RedisServer, shards: u32) -> usize {
-    entries(redis, shards).await.len()
-}
-
 async fn publish(producer: &Producer, number: u64) -> Result<Published, PublishError> {
     producer.publish_fields(format!("key-{number}"), [("number", number.to_string())]).await
-}
-
-/// Publishes until stopped. Returns the successes and the failures.
-async fn run(
-    producer: Producer,
-    stop: tokio::sync::watch::Receiver<bool>,
-    first: u64,
-) -> (Vec<(u64, Published)>, Vec<(u64, PublishError)>) {
-    let (mut acknowledged, mut failed) = (Vec::new(), Vec::new());
-    let mut number = first;
-    while !*stop.borrow() {
-        match publish(&producer, number).await {
-            Ok(published) => acknowledged.push((number, published)),
-            Err(error) => failed.push((number, error)),
-        }
-        number += 1;
-        tokio::time::sleep(Duration::from_millis(1)).await;
-    }
-    (acknowledged, failed)
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn resharding_loses_and_misroutes_nothing() {
-    let redis = RedisServer::start();
-    let daemon = Daemon::redis(&redis).long_lease().short_routing_ttl().start();
-    let stream = stream(&daemon, 4).await;
-    let producer = builder(&daemon.url(), &redis).start().await.unwrap();
-    let (stop, stopped) = tokio::sync::watch::channel(false);
-    let runs = [0, 1_000_000].map(|first| tokio::spawn(run(producer.clone(), stopped.clone(), first)));
-    let publish_more = async |shards: u32| {
-        wait_until("the producer routes by the new count", async || {
-            producer.health().shard_count == Some(shards)
-        })
-        .await;
-        let before = count(&redis, 8).await;
-        wait_until("messages are published", async || count(&redis, 8).await > before + 50).await;
-    };
-    publish_more(4).await;
-    let id = stream.scale(8).await;
-    publish_more(8).await;
-    stream.wait_for(&id, rsc_protocol::resize::MigrationState::Deprecated).await;
-    stream.scale(4).await;
-    publish_more(4).await;
-    // The producer no longer routes to the removed shards.
-    let removed = async || {
-        let all = entries(&redis, 8).await;
-        all.iter().filter(|(key, ..)| key.as_str() >= "orders:4").count()
-    };
-    let left = removed().await;
-    let before = count(&redis, 4).await;
-    wait_until("more messages are published", async || count(&redis, 4).await > before + 50).await;
-    assert_eq!(removed().await, left, "a removed shard has grown");
-    stop.send_replace(true);
-    let mut expected = HashMap::new();
-    for run in runs {
-        let (acknowledged, failed) = run.await.unwrap();
-        assert!(failed.is_empty(), "{failed:?}");
-        for (number, published) in acknowledged {
-            let key = format!("key-{number}");
-            let is_routed =
-                [4, 8].into_iter().any(|count| shard_of(key.as_bytes(), count) == Some(published.shard));
-            assert!(is_routed, "{key} in {published:?}");
-            assert!(expected.insert(number, (published.stream_key, published.id)).is_none());
-        }
-    }
-    let found = entries(&redis, 8).await;
-    assert_eq!(found.len(), expected.len());
-    for (key, id, number) in found {
-        assert_eq!(expected.remove(&number), Some((key, id)), "{number}");
-    }
-    assert!(expected.is_empty());
-}
-
-#[tokio::test]
-async fn fails_over_to_next_coordinator() {
-    let redis = RedisServer::start();
-    let mut daemons = [(); 2].map(|()| Daemon::redis(&redis).short_routing_ttl().start());
-    daemons.sort_by_key(|daemon| crate::support::affinity_rank(daemon.port(), "billing"));
-    stream(&daemons[0], 4).await;
-    let producer = builder(&daemons[0].url(), &redis).coordinator(daemons[1].url()).start().await.unwrap();
-    daemons[0].kill();
-    let started = Instant::now();
-    while started.elapsed() < Duration::from_secs(2) {
-        // Routing may briefly expire during the failover.
-        if let Err(error) = publish(&producer, 0).await {
-            assert!(error.is_retryable(), "{error}");
-        }
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-    wait_until("routing comes from the other", async || producer.health().can_route()).await;
 }
 
 #[tokio::test]

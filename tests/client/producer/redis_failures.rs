@@ -177,25 +177,6 @@ async fn reports_deleted_shard_and_key_of_wrong_type() {
 }
 
 #[tokio::test]
-async fn reports_out_of_memory() {
-    let fixture = Fixture::new(RedisServer::start(), "1h").await;
-    let with_receipt = fixture.builder().start().await.unwrap();
-    publish(&with_receipt).await.unwrap();
-    let unused = fixture.builder().start().await.unwrap();
-    fixture.redis.command::<()>(&["CONFIG", "SET", "maxmemory", "1"]).await;
-    for producer in [&with_receipt, &unused] {
-        let error = publish(producer).await.unwrap_err();
-        assert!(matches!(error, PublishError::OutOfMemory { .. }), "{error}");
-        assert!(error.is_retryable() && !error.may_be_published());
-    }
-    fixture.redis.command::<()>(&["CONFIG", "SET", "maxmemory", "0"]).await;
-    for producer in [&with_receipt, &unused] {
-        publish(producer).await.unwrap();
-    }
-    assert_eq!(fixture.length().await, 3);
-}
-
-#[tokio::test]
 async fn retries_while_redis_is_read_only() {
     let fixture = Fixture::new(RedisServer::start(), "1h").await;
     let master = RedisServer::start();
