@@ -87,6 +87,14 @@ class LifecycleTest {
     }
 
     @Test
+    void durationWithoutAUnitIsRefused() {
+        var application = withoutServers.withUserConfiguration(Billing.class);
+        application.withPropertyValues("rsc.consumer.retry-for=${hour}", "hour=3600").run(context -> {
+            assertThat(context).getFailure().hasMessageContainingAll("Billing.bill", "retry-for", "needs a unit");
+        });
+    }
+
+    @Test
     void listenerThatCouldFailAndCommitIsRefused() {
         withoutServers.withUserConfiguration(DefaultRules.class, CommitsWhenInterrupted.class).run(context -> {
             assertThat(context).getFailure()

@@ -23,7 +23,9 @@ final class Call implements Runnable {
     /** The running calls that no child knows of any longer. A child keeps all others apart itself. */
     private static final Set<Call> ABANDONED = ConcurrentHashMap.newKeySet();
 
-    final long id;
+    /** It is boxed in advance, so that removing the call from a map needs no memory. */
+    final Long id;
+
     final List<Wire.Delivery> deliveries;
     private final Child child;
     private final RscConsumer.Receiver receiver;
@@ -77,10 +79,8 @@ final class Call implements Runnable {
         }
     }
 
-    /** Ends a call that cannot run or report its outcome, for which the child would wait for ever. */
     void fail(Throwable error) {
-        child.fail(error);
-        child.endCall(this, NOT_STARTED);
+        child.failCall(this, error);
     }
 
     private Object attempt() {

@@ -10,14 +10,11 @@ import java.time.Duration;
 import java.util.HashMap;
 import java.util.Map;
 import java.util.Optional;
-import java.util.concurrent.BlockingQueue;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentHashMap;
-import java.util.concurrent.LinkedBlockingQueue;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.atomic.AtomicInteger;
 import java.util.concurrent.atomic.AtomicLong;
-import java.util.concurrent.locks.LockSupport;
 
 /**
  * The process {@code rsc sidecar --child}, which all clients with the same program share.
@@ -32,9 +29,8 @@ final class Child {
     /** The child pings every second. Counting the seconds leaves out those for which this process was frozen too. */
     private static final int MAX_SILENT_SECONDS = 20;
 
-    private static final Duration MEMORY_RETRY_DELAY = Duration.ofMillis(100);
+    private static final long MEMORY_RETRY_MILLIS = 100;
 
-    private static final byte[] END_OF_LINES = {};
     /** The children that take new clients. It is also the lock for their counts of clients. */
     private static final Map<Optional<Path>, Child> SHARED = new HashMap<>();
 
@@ -47,7 +43,7 @@ final class Child {
     private final Optional<WillSocket> wills;
     private final AtomicInteger silentSeconds = new AtomicInteger();
     /** It holds one line for each running call and open request. The consumers and the callers limit those. */
-    private final BlockingQueue<byte[]> lines = new LinkedBlockingQueue<>();
+    private final LineQueue lines = new LineQueue();
 
     private final AtomicLong lastId = new AtomicLong();
     private final Map<Long, CompletableFuture<JsonNode>> requests = new ConcurrentHashMap<>();
@@ -125,8 +121,8 @@ final class Child {
             if (!calls.isEmpty()) {
                 return false;
             }
-            if (hasFailed()) {
-                wills.ifPresent(WillSocket::close);
+            if (hasFailed() && wills.isPresent()) {
+                wills.get().close();
             }
             if (clients > 0) {
                 return false;
@@ -172,7 +168,10 @@ final class Child {
     /** Runs a consumer. The reply comes when it has stopped. */
     CompletableFuture<JsonNode> consume(long id, Map<String, ?> body, RscConsumer.Receiver receiver) {
         receivers.put(id, receiver);
-        return request(id, "consume", body).whenComplete((report, error) -> receivers.remove(id));
+        var reply = request(id, "consume", body);
+        // Without memory, a dependent stage may never complete, so the consumer gets the reply itself.
+        reply.whenComplete((report, error) -> receivers.remove(id));
+        return reply;
     }
 
     Readiness readiness(long client) {
@@ -193,6 +192,21 @@ final class Child {
         calls.remove(call.id);
         if (clients == 0 || hasFailed()) {
             closeIfUnused();
+        }
+    }
+
+    /** Ends a call that cannot run or report its outcome, for which the child would wait for ever. */
+    void failCall(Call call, Throwable cause) {
+        calls.remove(call.id);
+        fail(cause);
+    }
+
+    /** Pauses after an {@code OutOfMemoryError}. Loading a class needs memory, so it uses only loaded ones. */
+    static void waitForMemory() {
+        try {
+            Thread.sleep(MEMORY_RETRY_MILLIS);
+        } catch (InterruptedException | OutOfMemoryError ignored) {
+            // The caller tries again at once.
         }
     }
 
@@ -232,7 +246,7 @@ final class Child {
     private void writeLines() throws InterruptedException {
         try {
             var output = process.getOutputStream();
-            for (var line = lines.take(); line != END_OF_LINES; line = lines.take()) {
+            for (var line = lines.take(); line != null; line = lines.take()) {
                 output.write(line);
                 if (lines.isEmpty()) {
                     output.flush();
@@ -306,15 +320,18 @@ final class Child {
      *
      * <p>The child is killed, because the end of its input would tell it that all handlers have ended.
      */
-    void fail(Throwable cause) {
+    private void fail(Throwable cause) {
         // Under this lock, no client can start the next child before the keys of the running calls are protected.
         synchronized (SHARED) {
-            while (!hasEndedDependents) {
+            while (true) {
                 try {
-                    endDependents(cause);
-                    hasEndedDependents = true;
+                    if (!hasEndedDependents) {
+                        endDependents(cause);
+                    }
+                    closeIfUnused();
+                    return;
                 } catch (OutOfMemoryError again) {
-                    LockSupport.parkNanos(MEMORY_RETRY_DELAY.toNanos());
+                    waitForMemory();
                 }
             }
         }
@@ -326,16 +343,15 @@ final class Child {
         if (failure == null) {
             failure = toFailure(cause);
         }
-        lines.clear();
+        lines.close();
         for (var call : calls.values()) {
             call.abandon(Cancellation.CHILD_PROCESS_ENDED);
         }
         SHARED.values().remove(this);
-        lines.add(END_OF_LINES);
         for (var request : requests.values()) {
             request.completeExceptionally(failure);
         }
-        closeIfUnused();
+        hasEndedDependents = true;
     }
 
     private ChildProcessException toFailure(Throwable cause) {

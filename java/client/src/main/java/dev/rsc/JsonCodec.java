@@ -39,7 +39,8 @@ public final class JsonCodec implements Codec {
         try {
             return mapper.readValue(data, mapper.constructType(type));
         } catch (JsonMappingException error) {
-            throw new DecodeException(error.getClass().getSimpleName() + " at [" + error.getPathReference() + "]");
+            var place = error.getPath().isEmpty() ? "the top level" : error.getPathReference();
+            throw new DecodeException(error.getClass().getSimpleName() + " at " + place);
         }
     }
 }

@@ -86,7 +86,7 @@ public final class Message<T> {
             return payload;
         } catch (IOException | RuntimeException error) {
             var reason = error instanceof DecodeException ? error.getMessage() : error.getClass().getSimpleName();
-            throw fieldError(DATA, "is no valid " + type.getTypeName() + ": " + reason);
+            throw fieldError(DATA, "cannot be decoded as " + type.getTypeName() + ": " + reason);
         }
     }
 

@@ -51,6 +51,7 @@ public final class RscConsumer implements AutoCloseable {
     private final long id;
     private final CompletableFuture<StopReport> termination = new CompletableFuture<>();
     private final Thread shutdownHook = new Thread(this::close, "rsc-shutdown");
+    private boolean isReleased;
 
     private RscConsumer(Child child) {
         this.child = child;
@@ -88,7 +89,7 @@ public final class RscConsumer implements AutoCloseable {
         termination.exceptionally(error -> null).join();
     }
 
-    /** Returns whether the consumer has joined its group and reaches its servers. */
+    /** Returns whether the consumer has joined its group and still runs. A later outage does not change that. */
     public Readiness readiness() {
         return termination.isDone() ? new Readiness(false, "the consumer is not running") : child.readiness(id);
     }
@@ -116,22 +117,33 @@ public final class RscConsumer implements AutoCloseable {
         }
     }
 
+    /** A restart waits for {@link #termination}, so this must complete it even if the heap is full for a while. */
     private void finish(CompletableFuture<JsonNode> stopped, Receiver receiver) {
-        try {
-            StopReport report;
+        while (!termination.isDone()) {
             try {
-                report = Wire.JSON.convertValue(Wire.await(stopped), StopReport.class);
-            } finally {
+                stopped.exceptionally(error -> null).join();
                 release(receiver);
+                reportEnd(stopped, receiver);
+            } catch (OutOfMemoryError error) {
+                Child.waitForMemory();
             }
-            termination.complete(report);
-        } catch (RuntimeException | Error error) {
+        }
+    }
+
+    private void reportEnd(CompletableFuture<JsonNode> stopped, Receiver receiver) {
+        try {
+            termination.complete(Wire.JSON.convertValue(Wire.await(stopped), StopReport.class));
+        } catch (RuntimeException | LinkageError error) {
             termination.completeExceptionally(error);
             Log.LOGGER.error("the consumer has failed stream={} group={}", receiver.stream(), receiver.group(), error);
         }
     }
 
     private void release(Receiver receiver) {
+        if (isReleased) {
+            return;
+        }
+        isReleased = true;
         child.release();
         receiver.threads().shutdown();
         try {

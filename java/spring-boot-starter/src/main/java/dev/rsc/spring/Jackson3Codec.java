@@ -27,7 +27,8 @@ record Jackson3Codec(ObjectMapper mapper) implements Codec {
         try {
             return mapper.readValue(data, mapper.constructType(type));
         } catch (JacksonException error) {
-            throw new DecodeException(error.getClass().getSimpleName() + " at [" + error.getPathReference() + "]");
+            var place = error.getPath().isEmpty() ? "the top level" : error.getPathReference();
+            throw new DecodeException(error.getClass().getSimpleName() + " at " + place);
         }
     }
 }

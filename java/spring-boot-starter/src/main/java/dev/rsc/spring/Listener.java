@@ -6,19 +6,27 @@ import java.lang.reflect.InvocationTargetException;
 import java.lang.reflect.Method;
 import java.lang.reflect.Modifier;
 import java.lang.reflect.Type;
+import java.time.Duration;
 import java.util.ArrayList;
 import java.util.List;
 import org.springframework.aop.support.AopUtils;
+import org.springframework.boot.context.properties.bind.BindContext;
+import org.springframework.boot.context.properties.bind.BindException;
+import org.springframework.boot.context.properties.bind.BindHandler;
+import org.springframework.boot.context.properties.bind.Bindable;
 import org.springframework.boot.context.properties.bind.Binder;
 import org.springframework.boot.context.properties.bind.PropertySourcesPlaceholdersResolver;
+import org.springframework.boot.context.properties.source.ConfigurationPropertyName;
 import org.springframework.boot.context.properties.source.ConfigurationPropertySource;
 import org.springframework.boot.context.properties.source.ConfigurationPropertySources;
 import org.springframework.boot.context.properties.source.MapConfigurationPropertySource;
 import org.springframework.core.GenericTypeResolver;
+import org.springframework.core.NestedExceptionUtils;
 import org.springframework.core.ResolvableType;
 import org.springframework.core.annotation.AnnotatedElementUtils;
 import org.springframework.core.annotation.AnnotationUtils;
 import org.springframework.core.env.ConfigurableEnvironment;
+import org.springframework.core.env.Environment;
 import org.springframework.scheduling.annotation.Async;
 import org.springframework.util.ReflectionUtils;
 
@@ -42,7 +50,12 @@ final class Listener {
         ReflectionUtils.makeAccessible(method);
         stream = environment.resolveRequiredPlaceholders(annotation.stream());
         group = environment.resolveRequiredPlaceholders(annotation.group());
-        options = optionsOf(annotation, environment);
+        try {
+            options = optionsOf(annotation, environment);
+        } catch (BindException error) {
+            var cause = NestedExceptionUtils.getMostSpecificCause(error).getMessage();
+            throw refusal(declared, "has an invalid value for " + error.getName() + " or its attribute: " + cause);
+        }
 
         var parameter =
                 ResolvableType.forType(GenericTypeResolver.resolveType(declared.getGenericParameterTypes()[0], type));
@@ -88,7 +101,22 @@ final class Listener {
         var sources = new ArrayList<ConfigurationPropertySource>(List.of(attributes));
         ConfigurationPropertySources.get(environment).forEach(sources::add);
         var binder = new Binder(sources, new PropertySourcesPlaceholdersResolver(environment));
-        return binder.bindOrCreate(ConsumerProperties.PREFIX, ConsumerProperties.class);
+        var target = Bindable.of(ConsumerProperties.class);
+        return binder.bindOrCreate(ConsumerProperties.PREFIX, target, new RequireUnits(environment));
+    }
+
+    /** Spring takes a bare number for milliseconds, so {@code retry-for=3600} would give up after 3.6 s. */
+    private record RequireUnits(Environment environment) implements BindHandler {
+        @Override
+        public Object onSuccess(ConfigurationPropertyName name, Bindable<?> target, BindContext context, Object value) {
+            if (value instanceof Duration duration && !duration.isZero()) {
+                var text = environment.resolvePlaceholders(context.getConfigurationProperty().getValue().toString());
+                if (text.strip().matches("[+-]?[0-9]+")) {
+                    throw new IllegalArgumentException("a duration needs a unit, as in 30s");
+                }
+            }
+            return value;
+        }
     }
 
     void invoke(List<Message<Object>> messages) throws Exception {

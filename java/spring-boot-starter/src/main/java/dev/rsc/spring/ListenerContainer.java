@@ -8,7 +8,6 @@ import java.util.List;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CountDownLatch;
 import java.util.concurrent.TimeUnit;
-import java.util.concurrent.locks.LockSupport;
 import java.util.function.Supplier;
 import org.slf4j.Logger;
 import org.slf4j.LoggerFactory;
@@ -49,13 +48,19 @@ final class ListenerContainer {
 
     private void supervise() {
         var backoff = FIRST_BACKOFF;
+        var isOutOfMemory = false;
         while (!stopped.isDone()) {
+            // Even the first use of a class needs memory, so the `catch` blocks call nothing.
             try {
+                if (isOutOfMemory) {
+                    Thread.sleep(FIRST_BACKOFF.toMillis());
+                    isOutOfMemory = false;
+                }
                 backoff = restartAfterTermination(backoff);
-            } catch (InterruptedException interrupted) {
-                stop();
+            } catch (InterruptedException ignored) {
+                // Only `stop` ends a listener.
             } catch (OutOfMemoryError error) {
-                LockSupport.parkNanos(FIRST_BACKOFF.toNanos());
+                isOutOfMemory = true;
             }
         }
     }
@@ -65,9 +70,8 @@ final class ListenerContainer {
         var startedAt = System.nanoTime();
         try {
             consumer.awaitTermination();
-        } catch (RuntimeException | OutOfMemoryError error) {
-            // A consumer logs its own failure. If this thread has failed instead, that consumer must not go on.
-            consumer.close();
+        } catch (RuntimeException failure) {
+            // A consumer logs its own failure.
         }
         var backoff = System.nanoTime() - startedAt > MAX_BACKOFF.toNanos() ? FIRST_BACKOFF : lastBackoff;
         if (stopRequest.await(backoff.toMillis(), TimeUnit.MILLISECONDS)) {
