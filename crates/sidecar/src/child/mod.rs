@@ -73,7 +73,10 @@ pub enum Transport {
 
 /// The parent's clients, each under the ID of the request that opened it.
 #[derive(Clone, Default)]
-struct Clients(Arc<Mutex<HashMap<u64, (Client, Arc<OptionNames>)>>>);
+struct Clients(Arc<Mutex<HashMap<u64, OpenClient>>>);
+
+/// A client, and the names by which its errors refer to its options.
+type OpenClient = (Client, Arc<OptionNames>);
 
 #[derive(Clone)]
 enum Client {

@@ -78,16 +78,17 @@ fn batch_does_not_wait_for_the_memory_of_a_long_call() {
     assert_eq!(sizes_of(&world, 0), [1, 4]);
 }
 
-/// The second message is in memory when the first call ends, and the later ones have not fitted into the share.
+/// Five messages fit into a batch. When a call ends, the share has had room for only a part of the next one.
 #[test]
 pub(super) fn batch_that_is_partly_parked_starts_whole() {
-    let message = |published_at, size| Message { published_at, size, ..Message::new(0, millis(300)) };
-    let other = Message { size: 390_000, published_at: millis(50), ..Message::new(1, millis(200)) };
-    let later = [500, 20_000, 20_000].map(|size| message(millis(100), size));
-    let setup = Setup { shards: 1, share: 400_000, concurrency: 2, ..per_key(100) };
-    let mut world = world(setup, [message(Duration::ZERO, 500), other].into_iter().chain(later));
+    let messages = (0..300).map(|index| Message {
+        size: 20_000,
+        published_at: millis(20 * index),
+        ..Message::new((index % 2).try_into().unwrap(), millis(300))
+    });
+    let mut world = world(Setup { shards: 1, share: 400_000, concurrency: 2, ..per_key(10) }, messages);
     world.run_to_end();
-    assert_eq!(sizes_of(&world, 0), [1, 3]);
+    assert!(world.calls.len() < 70, "{}", world.calls.len());
 }
 
 #[test]
