@@ -62,11 +62,14 @@ async fn run(plan: &Plan, report: Option<&Path>) {
 
     let terms = promotions.iter().map(|one| (one.server, one.since_us + wall_at_start_us));
     let terms: Vec<(usize, u64)> = [(0, 0)].into_iter().chain(terms).collect();
-    let clock_drift_us = wall_us().abs_diff(wall_at_start_us);
+    let wall_at_end_us = wall_us();
+    let clock_drift_us = wall_at_end_us.abs_diff(wall_at_start_us);
     let log = world.log.clone();
     let observations = log.observations();
     let history = History::of(commits, &terms);
-    let verdict = checker::check(history, &observations, wall_at_start_us, &fault_log.master_kills_us);
+    // While the wall clock is being adjusted, a smaller offset would put replies before their writes.
+    let wall_offset_us = wall_at_start_us.max(wall_at_end_us);
+    let verdict = checker::check(history, &observations, wall_offset_us, &fault_log.master_kills_us);
     let outcome = Outcome {
         plan,
         elapsed: started_at.elapsed(),
