@@ -69,7 +69,7 @@ export class Browser {
 
 /** Polls until `condition` is truthy. */
 export async function until(description, condition) {
-  const startedAt = Date.now();
+  const startedAt = performance.now();
   let last;
   for (let delay = 50; ; delay = Math.min(2 * delay, MAX_POLL_INTERVAL)) {
     try {
@@ -78,7 +78,7 @@ export async function until(description, condition) {
     } catch (error) {
       last = error;
     }
-    if (Date.now() - startedAt > DEADLINE) throw new Error(`timed out waiting until ${description}; last: ${last?.stack ?? last}`);
+    if (performance.now() - startedAt > DEADLINE) throw new Error(`timed out waiting until ${description}; last: ${last?.stack ?? last}`);
     await new Promise((resolve) => setTimeout(resolve, delay));
   }
 }
