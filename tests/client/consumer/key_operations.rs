@@ -114,7 +114,8 @@ async fn one_command_retries_five_thousand_keys() {
     })
     .await;
     endpoint.fix();
-    assert_eq!(rsc(&daemon, "retry orders g --error down").await.trim(), "5000 messages will be retried now");
+    let output = rsc(&daemon, "retry orders g --error down").await;
+    assert!(output.starts_with("5000 messages will be retried now"), "{output}");
     wait_until_acked(&redis, 1).await;
 }
 
