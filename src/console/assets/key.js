@@ -139,9 +139,15 @@ class KeyView {
   async showFirstMessage({ shards: [first] }) {
     const place = first && `${first.id} in shard ${first.shardIndex}`;
     if (place === this.firstPlace) return;
-    this.firstPlace = place;
-    const message = first && (await loadMessage(this.group, first));
-    replace(this.firstMessage, first ? [h("h3", {}, "First unfinished message"), message] : null);
+    const heading = h("h3", {}, "First unfinished message");
+    try {
+      replace(this.firstMessage, first ? [heading, await loadMessage(this.group, first)] : null);
+      this.firstPlace = place;
+    } catch (error) {
+      replace(this.firstMessage, [heading, h("p", { class: "error" }, error.message)]);
+      // No place equals null, so the next refresh replaces the error.
+      this.firstPlace = null;
+    }
   }
 
   async retry() {

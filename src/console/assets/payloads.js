@@ -98,16 +98,12 @@ export function messageTable(group, caption, messages) {
   return table(caption, ["Id", "Time", "Fields"], rows, { class: "cards messages" });
 }
 
-/** Reads one message and renders it, or the reason why that failed. */
+/** Reads one message and renders it. Rejects if the request fails. */
 export async function loadMessage(group, { shardIndex, id }) {
-  try {
-    const { messages } = await get(`${monitoringPath(group, "shards", shardIndex, "messages")}?id=${id}`);
-    return messages.length
-      ? messageTable(group, "Message", messages)
-      : h("p", { class: "placeholder" }, `Message ${id} was trimmed or deleted.`);
-  } catch (error) {
-    return h("p", { class: "error", role: "alert" }, error.message);
-  }
+  const { messages } = await get(`${monitoringPath(group, "shards", shardIndex, "messages")}?id=${id}`);
+  return messages.length
+    ? messageTable(group, "Message", messages)
+    : h("p", { class: "placeholder" }, `Message ${id} was trimmed or deleted.`);
 }
 
 /** Renders a partition key. With a `group`, it links to its page, so it must be complete. */

@@ -176,7 +176,11 @@ export class PendingKeys {
   }
 
   async showPayload(row) {
-    replace(this.detail, await loadMessage(this.group, row));
+    try {
+      replace(this.detail, await loadMessage(this.group, row));
+    } catch (error) {
+      replace(this.detail, h("p", { class: "error", role: "alert" }, error.message));
+    }
     this.detail.scrollIntoView({ block: "nearest" });
   }
 

@@ -35,15 +35,20 @@ export default async function ({ page, url, ask, until }) {
   const links = page.locator(".pending-keys a.key");
   assert.deepEqual(await links.allInnerTexts(), ["base64 +/8="], "a shortened key has no link");
   const retry = page.getByRole("button", { name: "Retry", exact: true }).last();
-  await page.route("**/retry", (route) => route.fulfill({ status: 503, json: { message: "Redis is away" } }), { times: 1 });
+  const refuse = (route) => route.fulfill({ status: 503, json: { message: "Redis is away" } });
+  await page.route("**/retry", refuse, { times: 1 });
   await retry.click();
   await shows(".pending-keys .outcome .error", /Redis is away/);
   await retry.click();
   await shows(".pending-keys .outcome", /^1 message will be retried/);
   await links.click();
   await shows(".key-status", /State\s+ok/i);
+  const firstMessage = /messages\?id=1-0$/;
+  await page.route(firstMessage, refuse);
   await ask(`list ${JSON.stringify({ ...row, waiting: 1, error: "<i>refused</i>" })}`);
   await shows(".key-status", /failing[^]*Waiting\s+1[^]*<i>refused<\/i>/i);
+  await shows(".first-message .error", /Redis is away/);
+  await page.unroute(firstMessage);
   await shows(".first-message", /1-0[^]*total\s+5/);
   await shows(".key-messages", /1-0[^]*total 5/);
 
