@@ -141,6 +141,10 @@ def broken_links(site: Path) -> list[str]:
         ):
             if not resolves(file.parent, file.name + link if link.startswith("#") else link):
                 broken.append(f"{file.relative_to(site)}: {link}")
+        # A link such as [text][label] stays text if its label is not defined.
+        prose = re.sub(r"(?s)<code.*?</code>", "", content)
+        for label in re.findall(r"\](\[[^]]+\])", prose):
+            broken.append(f"{file.relative_to(site)}: {label}")
     for link in re.findall(r"runbook_url: (\S+)", ALERTS.read_text("utf-8")):
         redirect = f"{link.partition('#')[0]}/index.html"
         if not resolves(site, redirect) or not resolves(site, link.replace(".md", ".html")):
