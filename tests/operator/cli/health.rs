@@ -1,4 +1,4 @@
-//! `rsc health`: the health check of the container image (docs/operations/command-line.md).
+//! `rsc health`: checks whether a coordinator is ready or alive.
 
 use rsc_testkit::{Cli, Daemon, Proxy, RedisServer, wait_until};
 

@@ -318,7 +318,7 @@ impl Soak {
     }
 
     /// A consumer cannot know that a key's first call will hang, and never interrupts it. As many
-    /// such calls as handlers would delay healthy keys under any schedule (see `docs/limits.md`).
+    /// such calls as handlers would delay healthy keys under any schedule (see `docs/production.md`).
     /// The keys therefore begin in waves, and their retries are what could take every handler.
     async fn timeouts(&mut self) {
         self.until_balanced().await;
