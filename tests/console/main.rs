@@ -220,7 +220,8 @@ async fn manages_stream_data(browser: &mut Browser) {
 
 async fn creates_shows_and_removes_streams_and_groups(browser: &mut Browser) {
     let redis = RedisServer::start();
-    let daemon = Daemon::redis(&redis).long_lease().set("lag", "sample-interval", "200ms").start();
+    let daemon = Daemon::redis(&redis).long_lease().set("lag", "sample-interval", "200ms");
+    let daemon = daemon.set("lag", "stall-timeout", "10m").start();
     let execute = async |command: &str| redis.exec(&Vec::from_iter(command.split(' ')));
     browser.run("stream_lifecycle", &daemon.url(), execute).await;
 }

@@ -25,6 +25,8 @@ export default async function ({ page, url, until, ask }) {
   await click("Create");
   await shows(".group-head", /Shards\s+2/);
 
+  // If the first sample found this old message, the group would be degraded at once.
+  await shows(".group-head", /Lag\s+0/);
   await ask(`XADD orders:0 1-0 json ${PAYLOAD} broken {"a": nested ${NESTED}`);
   await ask("XADD orders:billing:dlq 1-0 rsc-stream orders:0");
   await openTab(page, "Messages");
