@@ -96,9 +96,8 @@ pub(crate) async fn pending(client: &Client, screen: &Screen, arguments: &Pendin
     screen.print(&format!("to retry the failing messages now: {retry}"))?;
     let backlog = shell_command("skip", &[stream, group], "--key KEY --backlog --dry-run");
     screen.print(&format!("to dead-letter all messages of one key: {backlog}"))?;
-    let subject = if row == first { "it" } else { "the first failing one" };
     let skip = shell_command("skip", &[stream, group], &flags(row));
-    screen.print(&format!("to dead-letter {subject}: {skip}"))?;
+    screen.print(&format!("to dead-letter the first failing message: {skip}"))?;
     if failing.next().is_none() {
         return Ok(());
     }

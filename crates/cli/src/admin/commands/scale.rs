@@ -34,7 +34,7 @@ pub struct ScaleArguments {
     /// The new shard count
     #[arg(value_name = "COUNT", allow_negative_numbers = true)]
     count: i64,
-    /// Whether to keep or delete the keys of removed shards once they are drained
+    /// Whether to keep or delete removed shards in Redis once they are drained
     #[arg(long, value_enum, value_name = "MODE")]
     retire: Option<RetireMode>,
     /// Allow a rollback until this time; such as 2026-12-01T12:00:00Z, or 5m from now. The resize does
