@@ -213,6 +213,7 @@ impl Soak {
         let published = &ledger.published;
         let percentiles =
             [500, 990, 999, 1_000].map(|per_mille| format!("{:.2?}", waits.percentile(per_mille)));
+        let longest = waits.0.iter().max_by_key(|wait| wait.duration).unwrap();
         let excluded_us: u64 = self.excluded_us.iter().map(|span| span.end - span.start).sum();
         let accepted = published.statuses.iter().filter(|status| status.is_accepted()).count();
         let skipped: usize = self.skipped_backlogs.iter().map(ExactSizeIterator::len).sum();
@@ -222,6 +223,7 @@ impl Soak {
             ("MiB published, maxmemory", format!("{}, {}", ledger.payload_bytes >> 20, MAXMEMORY >> 20)),
             ("measured waits of healthy keys", waits.0.len().to_string()),
             ("median, 99th and 99.9th percentile, longest", percentiles.join(", ")),
+            ("second of the longest wait", (longest.published_us / 1_000_000 - self.started).to_string()),
             ("seconds of failovers and resizes", (excluded_us / 1_000_000).to_string()),
             ("lost", findings.lost.to_string()),
             ("out of key order", (findings.reordered + findings.overtaking).to_string()),
