@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use rsc_protocol::monitoring::EntryId;
 
+use super::ack_check::{AckCheck, AckStatus};
 use super::context::Context;
 use crate::interface::error::RequestError;
 use crate::interface::notice::Notice;
@@ -186,6 +187,16 @@ pub(super) struct Claim {
     /// Those of the messages that another consumer had, in order.
     foreign: Vec<EntryId>,
     claimed: Vec<Slot>,
+    state: State,
+}
+
+/// The step of a claim whose reply is awaited. The later ones account for the messages that Redis has omitted.
+#[derive(Debug)]
+enum State {
+    Claiming,
+    FindingDeleted { omitted: Vec<EntryId> },
+    AcknowledgingDeleted { not_pending: Vec<EntryId> },
+    Checking(AckCheck),
 }
 
 impl Claim {
@@ -211,10 +222,11 @@ impl Claim {
         };
         let request = Request::Claim(messages.iter().map(|(id, attempts)| (*id, stored(attempts))).collect());
         context.send(task, request);
-        Claim { task, messages, foreign: Vec::new(), claimed: Vec::new() }
+        Claim { task, messages, foreign: Vec::new(), claimed: Vec::new(), state: State::Claiming }
     }
 
-    /// Returns the messages that are still pending, in order, unless it has sent a further request.
+    /// Returns the messages that are still pending, in order, unless it has sent a further request or the
+    /// session has to start over.
     ///
     /// Each deletion is confirmed first, because `XCLAIM` can omit a message for other reasons. A message
     /// that was read from a master which has since lost its last writes looks deleted too.
@@ -223,20 +235,30 @@ impl Claim {
         context: &mut Context<'_>,
         reply: Reply,
     ) -> Result<Option<Vec<Slot>>, RequestError> {
-        let is_waiting = match reply {
-            Reply::Entries(entries) => {
-                let missing = self.take_entries(context, entries);
-                let has_missing = !missing.is_empty();
-                if has_missing {
-                    context.send(self.task, Request::FindDeleted(missing));
-                }
-                has_missing
+        let next = match (std::mem::replace(&mut self.state, State::Claiming), reply) {
+            (State::Claiming, Reply::Entries(entries)) => {
+                let omitted = self.take_entries(context, entries);
+                self.find_deleted(context, omitted)
             }
-            Reply::Ids(deleted) => acknowledge_deleted(context, self.task, deleted),
-            Reply::Done => false,
+            (State::FindingDeleted { omitted }, Reply::Ids(deleted)) => {
+                let not_pending = omitted.into_iter().filter(|id| !deleted.contains(id)).collect();
+                if acknowledge_deleted(context, self.task, deleted) {
+                    Some(State::AcknowledgingDeleted { not_pending })
+                } else {
+                    self.check_acknowledged(context, not_pending)
+                }
+            }
+            (State::AcknowledgingDeleted { not_pending }, Reply::Done) => {
+                self.check_acknowledged(context, not_pending)
+            }
+            (State::Checking(check), reply) => match check.on_reply(context, reply)? {
+                AckStatus::Confirmed => None,
+                AckStatus::Unconfirmed => Some(State::Checking(check)),
+            },
             _ => return Err(RequestError::wrong_reply()),
         };
-        if is_waiting {
+        if let Some(next) = next {
+            self.state = next;
             return Ok(None);
         }
         let is_foreign = |slot: &&Slot| self.foreign.binary_search(&slot.entry.position).is_ok();
@@ -246,17 +268,32 @@ impl Claim {
         Ok(Some(std::mem::take(&mut self.claimed)))
     }
 
+    fn find_deleted(&self, context: &mut Context<'_>, omitted: Vec<EntryId>) -> Option<State> {
+        if omitted.is_empty() {
+            return None;
+        }
+        context.send(self.task, Request::FindDeleted(omitted.clone()));
+        Some(State::FindingDeleted { omitted })
+    }
+
+    fn check_acknowledged(&self, context: &mut Context<'_>, not_pending: Vec<EntryId>) -> Option<State> {
+        if not_pending.is_empty() {
+            return None;
+        }
+        Some(State::Checking(AckCheck::start(context, self.task, not_pending)))
+    }
+
     /// Keeps the claimed messages, and returns the IDs of the others.
     fn take_entries(&mut self, context: &Context<'_>, entries: Vec<Entry>) -> Vec<EntryId> {
         let mut entries: HashMap<_, _> = entries.into_iter().map(|entry| (entry.position, entry)).collect();
-        let mut missing = Vec::new();
+        let mut omitted = Vec::new();
         for (id, attempts) in &self.messages {
             match entries.remove(id) {
                 Some(entry) => self.claimed.push(to_slot(context, entry, *attempts)),
-                None => missing.push(*id),
+                None => omitted.push(*id),
             }
         }
-        missing
+        omitted
     }
 }
 

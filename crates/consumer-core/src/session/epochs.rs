@@ -5,6 +5,7 @@
 
 use rsc_protocol::monitoring::EntryId;
 
+use super::ack_check::{AckCheck, AckStatus};
 use super::claim;
 use super::context::Context;
 use crate::interface::action::Action;
@@ -53,8 +54,15 @@ fn fence_epoch(context: &mut Context<'_>, answer: &Answer) -> Option<u64> {
 #[derive(Debug)]
 pub(super) struct AwaitedCheck {
     id: EntryId,
-    /// `None` once it has been compared with the fence.
-    epoch: Option<u64>,
+    state: State,
+}
+
+/// The step whose answer is awaited. They follow each other in this order.
+#[derive(Debug)]
+enum State {
+    ComparingEpoch(u64),
+    LookingUp,
+    Checking(AckCheck),
 }
 
 /// The state of an [`AwaitedCheck`] after an answer.
@@ -70,29 +78,38 @@ impl AwaitedCheck {
     pub(super) fn start(context: &mut Context<'_>) -> Option<Self> {
         let (id, epoch) = context.shard().buffer.awaited()?;
         context.send(Task::Reader, Request::ReadEpoch);
-        Some(AwaitedCheck { id, epoch: Some(epoch) })
+        Some(AwaitedCheck { id, state: State::ComparingEpoch(epoch) })
     }
 
     pub(super) fn on_answer(&mut self, context: &mut Context<'_>, answer: Answer) -> Awaited {
         let id = self.id;
-        if let Some(epoch) = self.epoch.take() {
+        if let State::ComparingEpoch(epoch) = self.state {
             // A fence that has disappeared since will be restored, so it does not end the wait.
             if fence_epoch(context, &answer).is_some_and(|fence_epoch| fence_epoch < epoch) {
                 context.update_shard(|shard| shard.buffer.stop_awaiting(id));
                 return Awaited::WaitEnded;
             }
             context.send(Task::Reader, Request::FindDeleted(vec![id]));
+            self.state = State::LookingUp;
             return Awaited::Checking;
         }
-        let is_removed = match answer {
-            Ok(Reply::Ids(deleted)) => {
+        let is_removed = match (&self.state, answer) {
+            (State::Checking(check), Ok(reply)) => match check.on_reply(context, reply) {
+                Ok(AckStatus::Confirmed) => true,
+                Ok(AckStatus::Unconfirmed) => return Awaited::Checking,
+                Err(_) => false,
+            },
+            (_, Ok(Reply::Ids(deleted))) => {
                 if !claim::acknowledge_deleted(context, Task::Reader, deleted) {
                     context.send(Task::Reader, Request::LookUpPending(vec![id]));
                 }
                 return Awaited::Checking;
             }
-            Ok(Reply::Pending(rows)) => rows.is_empty(),
-            Ok(Reply::Done) => true,
+            (_, Ok(Reply::Pending(rows))) if rows.is_empty() => {
+                self.state = State::Checking(AckCheck::start(context, Task::Reader, vec![id]));
+                return Awaited::Checking;
+            }
+            (_, Ok(Reply::Done)) => true,
             _ => false,
         };
         if !is_removed {

@@ -11,6 +11,7 @@ use rsc_protocol::key_requests::KeyRequest;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::pending::ShardReport;
 
+use super::ack_check::{AckCheck, AckStatus};
 use super::context::Context;
 use super::fence;
 use super::key_list::ListUpdate;
@@ -52,8 +53,10 @@ enum State {
     Idle,
     /// If as many messages are pending as the session expects, no other client has acknowledged one.
     Counting,
-    /// Finds those of the messages waiting for a retry that another client has acknowledged.
+    /// Finds those of the messages waiting for a retry that are no longer pending.
     LookingUp(BTreeMap<EntryId, QueueId>),
+    /// Confirms that another client has acknowledged them.
+    Checking(AckCheck, BTreeMap<EntryId, QueueId>),
     ReadingRequests {
         sent_under: Watermarks,
     },
@@ -152,9 +155,20 @@ impl Reporter {
                 for row in rows {
                     retried.remove(&row.id);
                 }
-                context.update_shard(|shard| shard.forget(retried));
-                self.read_requests(context, reader, skipper);
+                if retried.is_empty() {
+                    return self.read_requests(context, reader, skipper);
+                }
+                let check = AckCheck::start(context, Task::Reporter, retried.keys().copied().collect());
+                self.state = State::Checking(check, retried);
             }
+            (State::Checking(check, not_pending), Ok(reply)) => match check.on_reply(context, reply) {
+                Ok(AckStatus::Confirmed) => {
+                    context.update_shard(|shard| shard.forget(not_pending));
+                    self.read_requests(context, reader, skipper);
+                }
+                Ok(AckStatus::Unconfirmed) => self.state = State::Checking(check, not_pending),
+                Err(failure) => context.report_failure(Work::Report, failure, false),
+            },
             (State::ReadingRequests { sent_under }, Ok(Reply::Requests(requests))) => {
                 apply_skips(context, &requests);
                 context.update_shard(|shard| shard.buffer.note_requests_read(sent_under));

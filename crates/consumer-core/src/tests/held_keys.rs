@@ -5,6 +5,7 @@ use rsc_protocol::ordering::{HeldKey, KeyWatermark};
 use rsc_protocol::pending::ShardReport;
 
 use super::cancels::discard;
+use super::lost_writes::starts_over;
 use super::*;
 
 /// The epoch of the messages in the shard.
@@ -136,4 +137,13 @@ fn skip_does_not_end_while_the_epochs_of_its_messages_are_verified() {
     world.wait(consumer, 5 * SECOND);
     let fixture = &world.consumers[&consumer];
     assert_eq!((&fixture.acknowledged, fixture.requests.len()), (&vec![2], 0));
+}
+
+#[test]
+fn session_starts_over_if_the_delivery_of_an_awaited_message_is_lost() {
+    let mut world = World::default();
+    let consumer = world.start_after_resize("aa", &Watermarks::new(Some(EPOCH - 1), None));
+    let first_id = EntryId { milliseconds: 1, sequence: 0 };
+    world.consumers.get_mut(&consumer).unwrap().lost_delivery = Some(first_id);
+    assert!(starts_over(&world.wait(consumer, 60 * SECOND)));
 }

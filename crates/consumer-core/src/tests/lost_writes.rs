@@ -8,7 +8,7 @@ fn first_message_pending_for(consumer: &str) -> Vec<PendingEntry> {
     vec![PendingEntry { id: FIRST_ID, consumer: consumer.to_owned(), idle: 300_000, count: 1 }]
 }
 
-fn starts_over(actions: &[Action]) -> bool {
+pub(super) fn starts_over(actions: &[Action]) -> bool {
     actions.iter().any(|action| matches!(action, Action::Report { notice: Notice::LostWrites, .. }))
 }
 
@@ -49,4 +49,36 @@ fn message_that_is_read_again_beside_its_overdue_call_is_handled_again() {
     world.end(consumer, overdue, &Outcome::Handled);
     world.wait(consumer, 60 * SECOND);
     assert!(world.take(consumer, CallKind::Handler).is_some());
+}
+
+/// The fetcher misses a retry that is parked, and the reporter one that has been loaded.
+#[test]
+fn key_does_not_pass_a_failed_message_whose_delivery_is_lost() {
+    for failed_for in [Duration::ZERO, 5 * SECOND] {
+        let mut world = World::default();
+        let consumer = world.start("aa");
+        world.fail(consumer);
+        world.wait(consumer, failed_for);
+
+        world.consumers.get_mut(&consumer).unwrap().lost_delivery = Some(FIRST_ID);
+        let actions = world.wait(consumer, 5 * SECOND);
+        assert!(world.take(consumer, CallKind::Pull).is_none(), "{failed_for:?}");
+        assert!(starts_over(&actions), "{failed_for:?}");
+    }
+}
+
+#[test]
+fn lost_delivery_is_noticed_although_a_late_read_has_repeated_it() {
+    let mut world = World::default();
+    let consumer = world.start("aa");
+    world.fail(consumer);
+    let fixture = world.consumers.get_mut(&consumer).unwrap();
+    fixture.lost_delivery = Some(FIRST_ID);
+    fixture.is_late = |request| matches!(request, Request::Claim(_) | Request::CountPending);
+    world.wait(consumer, 5 * SECOND);
+
+    let fixture = world.consumers.get_mut(&consumer).unwrap();
+    fixture.lost_delivery = None;
+    fixture.events.extend(fixture.late_answers.drain(..));
+    assert!(starts_over(&world.handle(consumer, Event::Tick)));
 }

@@ -49,6 +49,8 @@ struct Fixture {
     acknowledged: Vec<u64>,
     /// The messages that are no longer pending in a session's shard. All shards have the same IDs.
     finished: BTreeMap<SessionId, BTreeSet<EntryId>>,
+    /// A message that is not pending because Redis has lost its read. No read repeats it.
+    lost_delivery: Option<EntryId>,
     requests: Vec<KeyRequest>,
     key_list: KeyPages,
     /// The messages that a former owner has left pending.
@@ -120,6 +122,7 @@ impl World {
             full_at: None,
             acknowledged: Vec::new(),
             finished: BTreeMap::new(),
+            lost_delivery: None,
             requests: Vec::new(),
             key_list: std::mem::take(&mut self.key_list),
             pending: std::mem::take(&mut self.pending),
@@ -282,7 +285,8 @@ impl Fixture {
             Request::Claim(messages) => {
                 finished.retain(|finished_id| messages.iter().all(|(id, _)| id != finished_id));
                 self.pending.retain(|row| messages.iter().all(|(id, _)| *id != row.id));
-                Reply::Entries(messages.iter().map(|(id, _)| self.entry(id.milliseconds as usize)).collect())
+                let claimed = messages.iter().filter(|(id, _)| Some(*id) != self.lost_delivery);
+                Reply::Entries(claimed.map(|(id, _)| self.entry(id.milliseconds as usize)).collect())
             }
             Request::StoreAttempts(messages) => {
                 self.stored
@@ -296,11 +300,13 @@ impl Fixture {
                     .push(letters.iter().map(|letter| letter.entry.position.milliseconds).collect());
                 Reply::Done
             }
+            Request::CountPending if self.lost_delivery.is_some() => Reply::PendingCount(0),
             Request::CountPending => Reply::PendingCount(self.read.saturating_sub(finished.len())),
             Request::LookUpPending(ids) => {
                 let row =
                     |id: &EntryId| PendingEntry { id: *id, consumer: OWN_NAME.into(), idle: 0, count: 1 };
-                let pending = ids.iter().filter(|id| !finished.contains(id));
+                let pending =
+                    ids.iter().filter(|id| !finished.contains(id) && Some(**id) != self.lost_delivery);
                 Reply::Pending(pending.map(row).collect())
             }
             Request::UpdateRecord(_) => Reply::RecordExisted(true),
@@ -317,7 +323,10 @@ impl Fixture {
             }
             Request::ReadKeyList => Reply::KeyList(self.key_list.clone()),
             Request::FindDeleted(_) => Reply::Ids(Vec::new()),
-            Request::ReadCursor => Reply::Cursor(Some(EntryId::MIN)),
+            Request::ReadCursor if self.lost_delivery.is_some() => Reply::Cursor(Some(EntryId::MIN)),
+            Request::ReadCursor => {
+                Reply::Cursor(Some(EntryId { milliseconds: self.read as u64, sequence: 0 }))
+            }
             _ => Reply::Done,
         }
     }
