@@ -25,12 +25,17 @@ fn assert_definite<T: std::fmt::Debug>(result: Result<T, CoordinatorError>) -> C
     error
 }
 
+/// A tick also loads the group, so it could take a fault that is meant for the request.
+fn without_ticks() -> CoordinatorSettings {
+    CoordinatorSettings { tick_interval: Duration::from_secs(3_600), ..long_lease("a") }
+}
+
 #[test]
 fn unverifiable_deletion_is_in_doubt() {
     with_real_clock(async {
         let server = RedisServer::start();
         let store = FaultyStore::new(server.store());
-        let coordinator = start(long_lease("a"), &store);
+        let coordinator = start(without_ticks(), &store);
         for fault in [Fault::ReplyLost, Fault::RequestLost] {
             create(&coordinator, &orders(), 1).await;
             // The first load succeeds; the reload after the deletion fails.
@@ -61,7 +66,7 @@ fn unverifiable_eviction_is_in_doubt() {
     with_real_clock(async {
         let server = RedisServer::start();
         let store = FaultyStore::new(server.store());
-        let coordinator = start(long_lease("a"), &store);
+        let coordinator = start(without_ticks(), &store);
         create(&coordinator, &orders(), 1).await;
         MemberState::new("m1").heartbeat_ok(&coordinator, &orders()).await;
         let request =
