@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use rsc_coordinator::KeyViews;
 use rsc_group_core::Group;
-use rsc_protocol::hash::key_hash;
+use rsc_protocol::hash::{key_hash, shard_of};
 use rsc_protocol::key_list::page_of;
 use rsc_protocol::key_operations::LATE_AFTER_MS;
 use rsc_protocol::monitoring::FieldText;
@@ -88,7 +88,11 @@ impl StreamWorld {
                 |id: &&u64| **id > cursor.delivered || (is_reported && cursor.pending.contains_key(id));
             let late = self.streams.keys[&shard].messages.iter().take_while(|id| **id <= last_late);
             for id in late.filter(is_waiting).filter(has_known_layout) {
-                if let Some(key) = self.streams.partition_keys.get(id) {
+                let Some(key) = self.streams.partition_keys.get(id) else { continue };
+                // Only a read reveals that a plain producer has written the key to another shard.
+                let is_misrouted = !self.streams.stamps.contains_key(id)
+                    && shard_of(key, metadata.shard_count) != Some(shard);
+                if *id <= cursor.delivered || !is_misrouted {
                     oldest.entry(key).or_insert(*id);
                 }
             }
