@@ -3,12 +3,14 @@
 //! The reader does one thing at a time. [`Reader::choose_work`] picks the next, and [`Reader::on_answer`]
 //! carries it through its requests.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use rsc_protocol::backoff::Backoff;
 use rsc_protocol::envelope;
 use rsc_protocol::monitoring::EntryId;
 
+use super::ack_check::{AckCheck, AckStatus};
 use super::claim::{self, Claim, KeyRead, PendingScan, Selection};
 use super::context::Context;
 use super::epochs::{self, Awaited, AwaitedCheck};
@@ -94,9 +96,14 @@ enum State {
     StoringAttempts,
     TakingOver(Takeover),
     PollingRecords,
-    /// The next two precede the claim of the messages that are no longer retained.
+    /// The next three precede the claim of the messages that are no longer retained.
     ReadingRequests,
-    LookingUpEnded,
+    LookingUpEnded(BTreeSet<EntryId>),
+    /// Confirms that all of them were acknowledged, except for the `pending` ones.
+    CheckingEnded {
+        check: AckCheck,
+        pending: Vec<PendingEntry>,
+    },
     AwaitingMemory {
         load: Load,
         count: usize,
@@ -471,13 +478,17 @@ impl Reader {
             (State::ReadingRequests, Ok(Reply::Requests(requests))) => {
                 skipper::apply_skips(context, &requests);
                 // The scan has yet to reach the others, and claims them in their order.
-                let ended = self.retained.ended().filter(|id| *id <= self.known_up_to).collect();
-                self.send(context, Request::LookUpPending(ended), State::LookingUpEnded);
+                let ended: BTreeSet<_> = self.retained.ended().filter(|id| *id <= self.known_up_to).collect();
+                let request = Request::LookUpPending(ended.iter().copied().collect());
+                self.send(context, request, State::LookingUpEnded(ended));
             }
-            (State::LookingUpEnded, Ok(Reply::Pending(mut rows))) => {
-                rows.retain(|row| context.shard().may_claim(row.id));
-                self.claim_ended(context, rows);
+            (State::LookingUpEnded(ended), Ok(Reply::Pending(pending))) => {
+                self.check_ended(context, ended, pending);
             }
+            (State::CheckingEnded { check, pending }, Ok(reply)) => match check.on_reply(context, reply)? {
+                AckStatus::Confirmed => self.claim_ended(context, pending),
+                AckStatus::Unconfirmed => self.state = State::CheckingEnded { check, pending },
+            },
             (State::Listing { list, scan, count }, Ok(Reply::Pending(page))) => {
                 self.on_page(context, list, scan, &page, count);
             }
@@ -535,6 +546,25 @@ impl Reader {
         } else {
             self.state = State::Claiming(Claim::of_rows(context, Task::Reader, &to_claim), source);
         }
+    }
+
+    /// Finds out why some of the `ended` messages are not `pending`, before it claims the others.
+    fn check_ended(
+        &mut self,
+        context: &mut Context<'_>,
+        ended: BTreeSet<EntryId>,
+        mut pending: Vec<PendingEntry>,
+    ) {
+        let mut not_pending = ended;
+        for row in &pending {
+            not_pending.remove(&row.id);
+        }
+        pending.retain(|row| context.shard().may_claim(row.id));
+        if not_pending.is_empty() {
+            return self.claim_ended(context, pending);
+        }
+        let check = AckCheck::start(context, Task::Reader, not_pending.into_iter().collect());
+        self.state = State::CheckingEnded { check, pending };
     }
 
     /// Claims the next page of what former owners have left pending, or else frees their keys.

@@ -1,5 +1,6 @@
 //! Losses of writes that are too rare for the simulation's fixed seeds.
 
+use super::requests::world_with_retained_message;
 use super::*;
 
 const FIRST_ID: EntryId = EntryId { milliseconds: 1, sequence: 0 };
@@ -81,4 +82,19 @@ fn lost_delivery_is_noticed_although_a_late_read_has_repeated_it() {
     fixture.lost_delivery = None;
     fixture.events.extend(fixture.late_answers.drain(..));
     assert!(starts_over(&world.handle(consumer, Event::Tick)));
+}
+
+#[test]
+fn key_does_not_pass_a_formerly_retained_message_whose_delivery_is_lost() {
+    let mut world = world_with_retained_message();
+    let consumer = world.start("aa");
+    world.wait(consumer, SECOND);
+
+    let fixture = world.consumers.get_mut(&consumer).unwrap();
+    fixture.retained = RetainedKeys::default();
+    fixture.pending.clear();
+    fixture.lost_delivery = Some(FIRST_ID);
+    let actions = world.wait(consumer, 5 * SECOND);
+    assert!(world.take(consumer, CallKind::Pull).is_none());
+    assert!(starts_over(&actions));
 }

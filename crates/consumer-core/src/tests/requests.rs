@@ -244,8 +244,8 @@ fn skip_waits_for_an_overdue_call_of_an_earlier_session() {
     assert_eq!(world.consumers[&next].dead_letters, [[1]]);
 }
 
-#[test]
-fn late_list_of_requests_does_not_drop_the_skip_of_a_retained_message() {
+/// Returns a world in which a former owner retains the first message, whose key is `a`.
+pub(super) fn world_with_retained_message() -> World {
     let record = Record {
         member_id: "old".to_owned(),
         instance_id: None,
@@ -254,11 +254,16 @@ fn late_list_of_requests_does_not_drop_the_skip_of_a_retained_message() {
         keys: vec![RetainedKey { key_hash: key_hash(b"a"), ids: vec![id(1)] }],
         ended: EndedKeys::default(),
     };
-    let mut world = World {
+    World {
         pending: vec![PendingEntry { id: id(1), consumer: "old:waiting".to_owned(), idle: 0, count: 0 }],
         retained: RetainedKeys([("record".to_owned(), record)].into()),
         ..World::default()
-    };
+    }
+}
+
+#[test]
+fn late_list_of_requests_does_not_drop_the_skip_of_a_retained_message() {
+    let mut world = world_with_retained_message();
     let consumer = world.start("ab");
     // The running call of `b` keeps the reporter's rounds going. Its next read finds no request.
     world.take(consumer, CallKind::Handler).unwrap();
