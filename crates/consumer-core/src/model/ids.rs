@@ -48,6 +48,7 @@ pub(crate) enum Task {
     Acknowledger,
     Reporter,
     Skipper,
+    WaitChecker,
     Drain,
     Handoff,
     /// Stores the attempts of a call before it starts.

@@ -296,6 +296,17 @@ impl<'a> Context<'a> {
         self.session.wake_at = Some(self.session.wake_at.map_or(time, |earlier| earlier.min(time)));
     }
 
+    /// Brings the index of the shard's keys up to date.
+    pub(super) fn refresh_index(&mut self) {
+        let has_failed = |hash| self.session.failed_keys.contains(hash);
+        let now = self.now;
+        let clock_origin = self.consumer.membership.clock_origin;
+        self.consumer.recent_keys.count_if_due(&self.consumer.scheduler, now);
+        self.consumer
+            .scheduler
+            .update(self.session.id.shard, |shard| shard.buffer.refresh_index(now, clock_origin, has_failed));
+    }
+
     /// Sends a request whose answer goes to `task`.
     pub(crate) fn send(&mut self, task: Task, request: Request) {
         self.consumer.sent_requests += 1;

@@ -3,6 +3,8 @@
 //! An `rsc-epoch` above that of the shard's fence was copied from another stream, and the watermark may
 //! never reach it.
 
+use std::time::Duration;
+
 use rsc_protocol::monitoring::EntryId;
 
 use super::ack_check::{AckCheck, AckStatus};
@@ -12,7 +14,12 @@ use crate::interface::action::Action;
 use crate::interface::request::{Answer, Reply, Request};
 use crate::model::ids::Task;
 use crate::model::watermarks::Admission;
-use crate::schedule::Slot;
+use crate::schedule::{QueueId, Slot};
+
+/// The minimum time between two checks of the message with which a whole shard waits.
+const SHARD_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The same for a held message. Each check reads its payload, and a failing key can be held for days.
+const HELD_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Sets the epoch of messages that were just read or claimed. Returns whether their shard would have to
 /// wait, in which case the epochs need to be [verified](verify).
@@ -47,14 +54,29 @@ fn fence_epoch(context: &mut Context<'_>, answer: &Answer) -> Option<u64> {
     *epoch
 }
 
-/// Ends the shard's wait for a message that the watermark may never reach.
+/// Ends the wait of a message that the watermark may never reach.
 ///
-/// If the message was deleted or is no longer pending, the watermark follows another message of the
-/// shard, which may have a lower epoch.
+/// If the oldest waiting message was deleted or is no longer pending, the watermark follows another message
+/// of the shard, which may have a lower epoch and be queued behind it.
+#[derive(Debug, Default)]
+pub(super) struct WaitChecker {
+    check: Option<Check>,
+    check_shard_at: Duration,
+    check_held_at: Duration,
+}
+
 #[derive(Debug)]
-pub(super) struct AwaitedCheck {
+struct Check {
     id: EntryId,
+    waiter: Waiter,
     state: State,
+}
+
+/// The thing that waits with the checked message.
+#[derive(Clone, Copy, Debug)]
+enum Waiter {
+    Shard,
+    HeldKey(QueueId),
 }
 
 /// The step whose answer is awaited. They follow each other in this order.
@@ -65,57 +87,99 @@ enum State {
     Checking(AckCheck),
 }
 
-/// The state of an [`AwaitedCheck`] after an answer.
+/// The state of a [`Check`] after an answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Awaited {
+enum Progress {
     Checking,
     StillWaiting,
     WaitEnded,
 }
 
-impl AwaitedCheck {
-    /// Starts a check, if the shard waits for the watermark.
-    pub(super) fn start(context: &mut Context<'_>) -> Option<Self> {
-        let (id, epoch) = context.shard().buffer.awaited()?;
-        context.send(Task::Reader, Request::ReadEpoch);
-        Some(AwaitedCheck { id, state: State::ComparingEpoch(epoch) })
+impl WaitChecker {
+    /// Starts a check if one is due. The reporter's rounds wake a session that has waiting messages.
+    pub(super) fn advance(&mut self, context: &mut Context<'_>) {
+        if self.check.is_none() && context.now >= self.check_shard_at && context.has_lease() {
+            self.check_shard_at = context.now + SHARD_CHECK_INTERVAL;
+            self.check = Check::of_waiting_shard(context);
+        }
+        if self.check.is_none() && context.now >= self.check_held_at && context.has_lease() {
+            self.check_held_at = context.now + HELD_CHECK_INTERVAL;
+            self.check = Check::of_held_key(context);
+        }
     }
 
-    pub(super) fn on_answer(&mut self, context: &mut Context<'_>, answer: Answer) -> Awaited {
+    /// Gives up the check in progress.
+    pub(super) fn abort(&mut self, context: &mut Context<'_>) {
+        context.abort(Task::WaitChecker);
+        self.check = None;
+    }
+
+    pub(super) fn on_answer(&mut self, context: &mut Context<'_>, answer: Answer) {
+        let Some(mut check) = self.check.take() else { return };
+        match (check.on_answer(context, answer), check.waiter) {
+            (Progress::Checking, _) => self.check = Some(check),
+            (Progress::StillWaiting, _) => {}
+            (Progress::WaitEnded, Waiter::Shard) => self.check_shard_at = context.now,
+            (Progress::WaitEnded, Waiter::HeldKey(_)) => {
+                // Another key may now have the oldest held message.
+                context.refresh_index();
+                self.check_held_at = context.now;
+            }
+        }
+    }
+}
+
+impl Check {
+    fn of_held_key(context: &mut Context<'_>) -> Option<Self> {
+        let (id, queue_id) = context.shard().buffer.oldest_held()?;
+        context.send(Task::WaitChecker, Request::FindDeleted(vec![id]));
+        Some(Check { id, waiter: Waiter::HeldKey(queue_id), state: State::LookingUp })
+    }
+
+    fn of_waiting_shard(context: &mut Context<'_>) -> Option<Self> {
+        let (id, epoch) = context.shard().buffer.awaited()?;
+        context.send(Task::WaitChecker, Request::ReadEpoch);
+        Some(Check { id, waiter: Waiter::Shard, state: State::ComparingEpoch(epoch) })
+    }
+
+    fn on_answer(&mut self, context: &mut Context<'_>, answer: Answer) -> Progress {
         let id = self.id;
         if let State::ComparingEpoch(epoch) = self.state {
             // A fence that has disappeared since will be restored, so it does not end the wait.
             if fence_epoch(context, &answer).is_some_and(|fence_epoch| fence_epoch < epoch) {
                 context.update_shard(|shard| shard.buffer.stop_awaiting(id));
-                return Awaited::WaitEnded;
+                return Progress::WaitEnded;
             }
-            context.send(Task::Reader, Request::FindDeleted(vec![id]));
+            context.send(Task::WaitChecker, Request::FindDeleted(vec![id]));
             self.state = State::LookingUp;
-            return Awaited::Checking;
+            return Progress::Checking;
         }
         let is_removed = match (&self.state, answer) {
             (State::Checking(check), Ok(reply)) => match check.on_reply(context, reply) {
                 Ok(AckStatus::Confirmed) => true,
-                Ok(AckStatus::Unconfirmed) => return Awaited::Checking,
+                Ok(AckStatus::Unconfirmed) => return Progress::Checking,
                 Err(_) => false,
             },
             (_, Ok(Reply::Ids(deleted))) => {
-                if !claim::acknowledge_deleted(context, Task::Reader, deleted) {
-                    context.send(Task::Reader, Request::LookUpPending(vec![id]));
+                if !claim::acknowledge_deleted(context, Task::WaitChecker, deleted) {
+                    context.send(Task::WaitChecker, Request::LookUpPending(vec![id]));
                 }
-                return Awaited::Checking;
+                return Progress::Checking;
             }
             (_, Ok(Reply::Pending(rows))) if rows.is_empty() => {
-                self.state = State::Checking(AckCheck::start(context, Task::Reader, vec![id]));
-                return Awaited::Checking;
+                self.state = State::Checking(AckCheck::start(context, Task::WaitChecker, vec![id]));
+                return Progress::Checking;
             }
             (_, Ok(Reply::Done)) => true,
             _ => false,
         };
         if !is_removed {
-            return Awaited::StillWaiting;
+            return Progress::StillWaiting;
         }
-        context.update_shard(|shard| shard.remove_awaited(id));
-        Awaited::WaitEnded
+        context.update_shard(|shard| match self.waiter {
+            Waiter::HeldKey(queue_id) => shard.forget([(id, queue_id)]),
+            Waiter::Shard => shard.remove_awaited(id),
+        });
+        Progress::WaitEnded
     }
 }

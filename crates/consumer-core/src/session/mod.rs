@@ -12,7 +12,8 @@
 //! | [`drain`] | Prepares the release of a revoked shard |
 //! | [`handoff`] | Looks after the calls that go on afterwards |
 //! | [`reporter`] | Tells operators about blocked keys, and follows their requests |
-//! | [`reader`], [`takeover`], [`sweep`], [`epochs`], [`retained`] | Fill the buffer |
+//! | [`reader`], [`takeover`], [`sweep`], [`retained`] | Fill the buffer |
+//! | [`epochs`] | Finds the epoch that a message waits for, and ends a wait that is in vain |
 //! | [`first_pass`] | Lets batches per key wait for a new owner's first reads |
 //! | [`skipper`] | Dead-letters or discards the messages that an operator has skipped |
 //! | [`fetcher`] | Loads parked messages again |
@@ -60,6 +61,7 @@ use self::completion::Completion;
 pub(super) use self::completion::settle;
 use self::context::{Context, SessionState};
 use self::drain::{Drain, Drained};
+use self::epochs::WaitChecker;
 use self::fence_entry::Fence;
 use self::fetcher::Fetcher;
 use self::handoff::Handoff;
@@ -124,6 +126,7 @@ struct Tasks {
     acks: Acknowledger,
     reporter: Reporter,
     skipper: Skipper,
+    wait_checker: WaitChecker,
     completions: Vec<Completion>,
     drain: Option<Drain>,
     handoff: Option<Handoff>,
@@ -150,6 +153,7 @@ impl Session {
             acks: Acknowledger::new(),
             reporter: Reporter::default(),
             skipper: Skipper::new(),
+            wait_checker: WaitChecker::default(),
             completions: Vec::new(),
             drain: None,
             handoff: None,
@@ -311,6 +315,7 @@ impl Session {
             Task::Acknowledger => tasks.acks.on_answer(context, answer),
             Task::Reporter => tasks.reporter.on_answer(context, answer, &tasks.reader, &mut tasks.skipper),
             Task::Skipper => tasks.skipper.on_answer(context, answer),
+            Task::WaitChecker => tasks.wait_checker.on_answer(context, answer),
             Task::Drain => {
                 let drained = tasks.drain.as_mut()?.on_answer(context, answer)?;
                 tasks.finish_drain(drained);
@@ -378,6 +383,7 @@ impl Tasks {
         } else {
             self.reader.pause(context);
             self.fetcher.pause(context);
+            self.wait_checker.abort(context);
         }
         if context.lease().phase == Phase::Draining {
             self.advance_drain(context);
@@ -398,6 +404,7 @@ impl Tasks {
         }
         self.skipper.advance(context);
         self.fetcher.advance(context);
+        self.wait_checker.advance(context);
         self.reader.advance_first_pass(context, !self.fetcher.is_idle());
         if !self.skipper.excludes_reader() {
             self.reader.advance(context);
@@ -408,7 +415,7 @@ impl Tasks {
         }
     }
 
-    /// Returns whether an answer is awaited that changes the buffer.
+    /// Returns whether an answer is awaited that can load messages, or finish skipped ones.
     fn is_loading(&self) -> bool {
         !self.reader.is_idle() || !self.fetcher.is_idle() || !self.skipper.is_idle()
     }
@@ -476,6 +483,7 @@ impl Tasks {
         self.fetcher.abort(context);
         self.reporter.abort(context);
         self.skipper.abort(context);
+        self.wait_checker.abort(context);
         context.abort(Task::Acknowledger);
         self.acks = Acknowledger::new();
         if let Some(drain) = &mut self.drain {

@@ -13,13 +13,12 @@ use rsc_protocol::monitoring::EntryId;
 use super::ack_check::{AckCheck, AckStatus};
 use super::claim::{self, Claim, KeyRead, PendingScan, Selection};
 use super::context::Context;
-use super::epochs::{self, Awaited, AwaitedCheck};
 use super::fence_entry::Comparison;
 use super::first_pass::FirstPass;
 use super::retained::RetainedWatch;
 use super::sweep::Sweep;
 use super::takeover::Takeover;
-use super::{fence, skipper};
+use super::{epochs, fence, skipper};
 use crate::interface::error::RequestError;
 use crate::interface::notice::{Notice, Work};
 use crate::interface::request::{Answer, READ_MARGIN, ReadCheck, Reply, Request, WaitEnd};
@@ -80,8 +79,6 @@ pub(super) struct Reader {
     last_read: EntryId,
     /// The group's last delivered ID, after which new messages arrive, if it is known.
     cursor: Option<EntryId>,
-    /// When to check again that the message which waits for the watermark still exists.
-    check_awaited_at: Duration,
     /// The earliest time for the next warning about the limit on parked messages.
     warn_at: Duration,
 }
@@ -99,10 +96,10 @@ enum State {
     /// The next three precede the claim of the messages that are no longer retained.
     ReadingRequests,
     LookingUpEnded(BTreeSet<EntryId>),
-    /// Confirms that all of them were acknowledged, except for the `pending` ones.
+    /// Confirms that the ended messages which are no longer pending were acknowledged.
     CheckingEnded {
         check: AckCheck,
-        pending: Vec<PendingEntry>,
+        to_claim: Vec<PendingEntry>,
     },
     AwaitingMemory {
         load: Load,
@@ -126,7 +123,6 @@ enum State {
     AwaitingMessage {
         since: Duration,
     },
-    CheckingAwaited(AwaitedCheck),
 }
 
 /// A way to load messages.
@@ -177,7 +173,6 @@ impl Reader {
             buffered_up_to: EntryId::MIN,
             last_read: EntryId::MIN,
             cursor: None,
-            check_awaited_at: Duration::ZERO,
             warn_at: Duration::ZERO,
         }
     }
@@ -387,11 +382,7 @@ impl Reader {
                 context.report(Notice::ParkedLimit(context.shard().buffer.parked()));
             }
         }
-        if context.has_reached(self.check_awaited_at) {
-            self.check_awaited_at = now + BLOCKED_CHECK_INTERVAL;
-            context.wake_at(self.check_awaited_at);
-            self.state = AwaitedCheck::start(context).map_or(State::Idle, State::CheckingAwaited);
-        }
+        context.wake_at(now + BLOCKED_CHECK_INTERVAL);
     }
 
     fn reserve_and_load(&mut self, context: &mut Context<'_>, load: Load, plan: &ReadPlan) {
@@ -463,11 +454,6 @@ impl Reader {
                 epochs::verify(context, &mut slots, &answer);
                 self.push(context, slots, source);
             }
-            (State::CheckingAwaited(mut check), answer) => match check.on_answer(context, answer) {
-                Awaited::Checking => self.state = State::CheckingAwaited(check),
-                Awaited::StillWaiting => {}
-                Awaited::WaitEnded => self.check_awaited_at = context.now,
-            },
             (_, Err(failure)) => return Err(failure),
 
             (State::StoringAttempts, Ok(_)) => {}
@@ -477,7 +463,8 @@ impl Reader {
             }
             (State::ReadingRequests, Ok(Reply::Requests(requests))) => {
                 skipper::apply_skips(context, &requests);
-                // The scan has yet to reach the others, and claims them in their order.
+                // The scan has yet to reach the others, and claims them in their order. After a lost read, this
+                // also keeps the session from starting over a second time.
                 let ended: BTreeSet<_> = self.retained.ended().filter(|id| *id <= self.known_up_to).collect();
                 let request = Request::LookUpPending(ended.iter().copied().collect());
                 self.send(context, request, State::LookingUpEnded(ended));
@@ -485,9 +472,9 @@ impl Reader {
             (State::LookingUpEnded(ended), Ok(Reply::Pending(pending))) => {
                 self.check_ended(context, ended, pending);
             }
-            (State::CheckingEnded { check, pending }, Ok(reply)) => match check.on_reply(context, reply)? {
-                AckStatus::Confirmed => self.claim_ended(context, pending),
-                AckStatus::Unconfirmed => self.state = State::CheckingEnded { check, pending },
+            (State::CheckingEnded { check, to_claim }, Ok(reply)) => match check.on_reply(context, reply)? {
+                AckStatus::Confirmed => self.claim_ended(context, to_claim),
+                AckStatus::Unconfirmed => self.state = State::CheckingEnded { check, to_claim },
             },
             (State::Listing { list, scan, count }, Ok(Reply::Pending(page))) => {
                 self.on_page(context, list, scan, &page, count);
@@ -564,7 +551,7 @@ impl Reader {
             return self.claim_ended(context, pending);
         }
         let check = AckCheck::start(context, Task::Reader, not_pending.into_iter().collect());
-        self.state = State::CheckingEnded { check, pending };
+        self.state = State::CheckingEnded { check, to_claim: pending };
     }
 
     /// Claims the next page of what former owners have left pending, or else frees their keys.

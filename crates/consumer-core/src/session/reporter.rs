@@ -72,7 +72,7 @@ impl Reporter {
         if !self.begin_round(context) {
             return;
         }
-        refresh_index(context);
+        context.refresh_index();
         if !reader.has_taken_over()
             || self.is_idle(context, reader)
             || is_drained(context)
@@ -229,7 +229,7 @@ impl Reporter {
     }
 
     fn store_if_changed(&mut self, context: &mut Context<'_>, reader: &Reader) {
-        refresh_index(context);
+        context.refresh_index();
         let is_repeat_due = self.rounds.is_multiple_of(REPEAT_AFTER);
         if is_repeat_due {
             context.session.key_list.repeat_all();
@@ -295,17 +295,6 @@ impl Reporter {
             ..context.empty_report(coverage)
         }
     }
-}
-
-fn refresh_index(context: &mut Context<'_>) {
-    let has_failed = |hash| context.session.failed_keys.contains(hash);
-    let now = context.now;
-    let clock_origin = context.consumer.membership.clock_origin;
-    context.consumer.recent_keys.count_if_due(&context.consumer.scheduler, now);
-    context
-        .consumer
-        .scheduler
-        .update(context.session.id.shard, |shard| shard.buffer.refresh_index(now, clock_origin, has_failed));
 }
 
 /// Returns the report of a shard that needs no more rounds until it has messages.

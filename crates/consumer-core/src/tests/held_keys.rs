@@ -147,3 +147,20 @@ fn session_starts_over_if_the_delivery_of_an_awaited_message_is_lost() {
     world.consumers.get_mut(&consumer).unwrap().lost_delivery = Some(first_id);
     assert!(starts_over(&world.wait(consumer, 60 * SECOND)));
 }
+
+/// The watermark then follows the later message, so it would never release the deleted ones.
+#[test]
+fn deleted_messages_of_held_keys_do_not_delay_a_later_one_of_an_older_epoch() {
+    let mut world = World::default();
+    let consumer = world.start_after_resize("bcdefaabcdef", &holding("abcdef"));
+    let fixture = world.consumers.get_mut(&consumer).unwrap();
+    fixture.epoch = None;
+    fixture.keys.push("a".to_owned());
+    world.wait(consumer, 60 * SECOND);
+    assert_eq!(world.handle_ready(consumer), 0);
+
+    // Each of the other keys has a held message left.
+    world.consumers.get_mut(&consumer).unwrap().trimmed = 7;
+    world.wait(consumer, 12 * SECOND);
+    assert_eq!(world.handle_ready(consumer), 1);
+}

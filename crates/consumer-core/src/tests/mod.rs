@@ -51,6 +51,8 @@ struct Fixture {
     finished: BTreeMap<SessionId, BTreeSet<EntryId>>,
     /// A message that is not pending because Redis has lost its read. No read repeats it.
     lost_delivery: Option<EntryId>,
+    /// The messages up to this number were deleted after their read.
+    trimmed: u64,
     requests: Vec<KeyRequest>,
     key_list: KeyPages,
     /// The messages that a former owner has left pending.
@@ -123,6 +125,7 @@ impl World {
             acknowledged: Vec::new(),
             finished: BTreeMap::new(),
             lost_delivery: None,
+            trimmed: 0,
             requests: Vec::new(),
             key_list: std::mem::take(&mut self.key_list),
             pending: std::mem::take(&mut self.pending),
@@ -322,7 +325,9 @@ impl Fixture {
                 Reply::Requests(self.requests.clone())
             }
             Request::ReadKeyList => Reply::KeyList(self.key_list.clone()),
-            Request::FindDeleted(_) => Reply::Ids(Vec::new()),
+            Request::FindDeleted(ids) => {
+                Reply::Ids(ids.iter().copied().filter(|id| id.milliseconds <= self.trimmed).collect())
+            }
             Request::ReadCursor if self.lost_delivery.is_some() => Reply::Cursor(Some(EntryId::MIN)),
             Request::ReadCursor => {
                 Reply::Cursor(Some(EntryId { milliseconds: self.read as u64, sequence: 0 }))

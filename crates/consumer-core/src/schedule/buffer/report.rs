@@ -168,6 +168,16 @@ impl Buffer {
         RetriedMessages { messages, next: others.next().map_or(EntryId::MIN, |(id, _)| id) }
     }
 
+    /// Returns the first message of the oldest key that waits for the watermark.
+    pub(crate) fn oldest_held(&self) -> Option<(EntryId, QueueId)> {
+        let rows = self.index.by_state(pending::KeyState::Held);
+        rows.take_while(|(_, row)| row.state == pending::KeyState::Held).find_map(|(row_id, _)| {
+            let queue_id = queue_of_row(&row_id)?;
+            let queue = self.queues.get(&queue_id).filter(|queue| queue.stays_held(&self.gate))?;
+            Some((queue.parked().front()?.id, queue_id))
+        })
+    }
+
     /// Judges whether a key is harmed. It does not depend on the index.
     pub(crate) fn verdict(&self, queue_id: QueueId, now: Duration) -> Verdict {
         self.queues.get(&queue_id).map_or(Verdict::Unharmed, |queue| queue.verdict(now))
