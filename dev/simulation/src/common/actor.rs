@@ -81,7 +81,7 @@ impl TxnCounts {
 pub(crate) struct Actor<J> {
     pub(crate) inner: ManualActor<SimHost>,
     requests: Vec<(J, Receiver<Result<Response, CoordinatorError>>)>,
-    last_decision: Option<Rc<Decided>>,
+    pub(crate) last_decision: Option<Rc<Decided>>,
     /// The number of the current wait. Results of earlier ones are ignored.
     wait: u64,
     /// The time of the last scheduled timer.

@@ -18,7 +18,7 @@ pub(crate) fn check_commit(before: &Group, decision: &Decision, now: Timestamp, 
     let mut violations: Vec<String> = after.validate().iter().map(ToString::to_string).collect();
     violations.extend(validate_transition(before, after, now).iter().map(ToString::to_string));
     if after.clock_resets == before.clock_resets {
-        drain_deadline_is_fixed(before, after, &mut violations);
+        drain_deadline_is_fixed(before, decision, &mut violations);
     }
     let now = engine_time(before, after, now);
     grace_period_suspends_expiry(before, after, now, lease, &mut violations);
@@ -88,16 +88,21 @@ pub(crate) fn new_grants(before: &Group, after: &Group) -> Vec<(u32, String)> {
 /// A new target assignment does not restart the rebalance timeout (protocol: "Shard handoff").
 ///
 /// A release does, if the member has requested its timeout.
-fn drain_deadline_is_fixed(before: &Group, after: &Group, violations: &mut Vec<String>) {
+fn drain_deadline_is_fixed(before: &Group, decision: &Decision, violations: &mut Vec<String>) {
+    let after = &decision.group;
     for (id, member) in after.live_members() {
         let same = before.members.get(id).filter(|former| {
             former.is_live() && former.join_metadata_version == member.join_metadata_version
         });
+        // The ownership does not show the release of a shard that the same commit grants back.
+        let has_released = decision.transitions.iter().any(
+            |transition| matches!(transition, Transition::Released { member_id, .. } if member_id == id),
+        );
         if let Some(former) = same
             && let (Some(then), Some(now)) = (former.rebalance_deadline_at, member.rebalance_deadline_at)
             && then != now
             && (member.requested_rebalance_timeout_ms.is_none()
-                || former.ownership().minus(&member.ownership()).is_empty())
+                || (!has_released && former.ownership().minus(&member.ownership()).is_empty()))
         {
             violations.push(format!("fixed-drain-deadline: the deadline of {id} moved from {then} to {now}"));
         }

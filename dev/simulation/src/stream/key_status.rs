@@ -32,6 +32,8 @@ pub(crate) struct StatusCheck {
     ok_since: BTreeMap<(usize, u64), i64>,
     /// Until when a consumer has a request that is slow or lost, by its index.
     delayed_until: BTreeMap<usize, i64>,
+    /// The groups that have lost a seek, and so cannot know that they replay the shards of an older layout.
+    pub(super) exempt_groups: BTreeSet<usize>,
 }
 
 impl StreamWorld {
@@ -57,6 +59,9 @@ impl StreamWorld {
 
         let earlier = std::mem::take(&mut self.statuses.ok_since);
         for group in 0..self.groups.len() {
+            if self.statuses.exempt_groups.contains(&group) {
+                continue;
+            }
             let Some(stored) = self.groups[group].redis.stored.clone() else { continue };
             for id in self.late_messages_of_ok_keys(group, &stored.group, last_late) {
                 let since = earlier.get(&(group, id)).copied().unwrap_or(self.now);

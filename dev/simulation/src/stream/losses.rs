@@ -67,6 +67,7 @@ impl StreamWorld {
         for (group, state) in self.replay_states().into_iter().enumerate() {
             if state != replays[group] {
                 self.order.disable(group);
+                self.statuses.exempt_groups.insert(group);
             }
         }
         self.losses += 1;

@@ -67,8 +67,11 @@ impl StreamWorld {
     }
 
     fn start_task(&mut self, coordinator: usize, group: usize) {
-        let cached = self.coordinators[coordinator].actors[group].inner.cached();
-        let Some(cached) = cached else { return };
+        let actor = &self.coordinators[coordinator].actors[group];
+        // Production starts its tasks between two transactions, so a busy actor delays them only as a fault.
+        let last_decision = actor.last_decision.as_ref().filter(|_| !self.faults_enabled);
+        let last_seen = last_decision.map(|decided| &decided.base);
+        let Some(cached) = actor.inner.cached().or(last_seen) else { return };
         let next = self.next_work(coordinator, group, &cached.group);
         if !matches!(next, Some((Work::Measure { .. }, _))) {
             self.coordinators[coordinator].scans.remove(&group);
