@@ -13,7 +13,7 @@
 //! | [`handoff`] | Looks after the calls that go on afterwards |
 //! | [`reporter`] | Tells operators about blocked keys, and follows their requests |
 //! | [`reader`], [`takeover`], [`sweep`], [`retained`] | Fill the buffer |
-//! | [`epochs`] | Finds the epoch that a message waits for, and ends a wait that is in vain |
+//! | [`epochs`] | Finds the epoch that a message waits for, and checks that the message still exists |
 //! | [`first_pass`] | Lets batches per key wait for a new owner's first reads |
 //! | [`skipper`] | Dead-letters or discards the messages that an operator has skipped |
 //! | [`fetcher`] | Loads parked messages again |
