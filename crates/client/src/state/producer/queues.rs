@@ -122,7 +122,8 @@ impl UsedLayout {
     /// Returns the shard whose fence must accept the lease's layout before `key` goes to another one.
     fn previous_shard(&self, lease: Lease, key: &[u8]) -> Option<u32> {
         if !lease.fenced {
-            return shard_of(key, lease.layout.previous_shard_count);
+            // If Redis loses a resize from no shards, the coordinator looks for it only in the first fence.
+            return shard_of(key, lease.layout.previous_shard_count.max(1));
         }
         if self.epoch <= lease.layout.epoch {
             return None;

@@ -222,10 +222,15 @@ fn raises_previous_shard_once_before_moving_key() {
 }
 
 #[test]
-fn skips_raise_if_fenced_or_without_previous_shards() {
+fn raises_first_shard_without_previous_shards() {
+    let mut fixture = Fixture::new(ShardLayout { previous_shard_count: 0, ..NEW }, false);
+    assert_eq!(fixture.publish(1, 1, 2), [(0, 20, vec![])]);
+    assert_eq!(fixture.done(0), [(2, 20, vec![1])]);
+}
+
+#[test]
+fn skips_raise_if_fenced() {
     assert_eq!(Fixture::new(NEW, true).publish(1, 0, 2), [(2, 20, vec![1])]);
-    let from_zero = ShardLayout { previous_shard_count: 0, ..NEW };
-    assert_eq!(Fixture::new(from_zero, false).publish(1, 0, 2), [(2, 20, vec![1])]);
     let mut fixture = Fixture::new(NEW, false);
     fixture.tick(15.0);
     fixture.publish(1, 0, 2);
