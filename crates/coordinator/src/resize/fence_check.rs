@@ -139,7 +139,7 @@ async fn check(resizes: &Arc<Resizes>, messages: &dyn MessageStore, prefix: Stri
         let Ok(group) = load_group(&resizes.catalog, &key).await else { continue };
         reads += group.members.len();
         if !group.provisioning_pending {
-            shards.extend(group.read_set().iter());
+            shards.extend(checked_shards(&group));
             groups.push(group);
         }
     }
@@ -157,12 +157,17 @@ async fn check(resizes: &Arc<Resizes>, messages: &dyn MessageStore, prefix: Stri
     reads + shards.len()
 }
 
-/// Returns whether every shard of a group has the fence of its layout, which rules out all that follows.
+/// Returns a group's read set and shard 0, whose fence reveals a lost resize from zero shards.
+fn checked_shards(group: &Group) -> Vec<u32> {
+    group.read_set().iter().chain([0]).collect()
+}
+
+/// Returns whether every checked shard has the fence of the group's layout, which rules out all that follows.
 fn has_expected_epochs(group: &Group, epochs: &BTreeMap<u32, u64>) -> bool {
     let epoch = group.ordering.layout.epoch;
     // Epoch 0 also stands for a missing fence, which proves nothing about a shard that was added.
     (epoch > 0 || group.migrations.is_empty())
-        && group.read_set().iter().all(|shard| epochs.get(&shard) == Some(&epoch))
+        && checked_shards(group).iter().all(|shard| epochs.get(shard) == Some(&epoch))
 }
 
 /// Returns whether a shard that a resize has added is gone, together with its fence.
@@ -177,11 +182,11 @@ fn lacks_added_shard(groups: &[Group], fences: &BTreeMap<u32, ShardFence>) -> bo
 /// Returns whether a fence is newer than every group's layout, or older than a layout that raised it.
 fn has_lost_writes(groups: &[Group], fences: &BTreeMap<u32, ShardFence>) -> bool {
     let newest = groups.iter().map(|group| group.ordering.layout.epoch).max().unwrap_or(0);
-    groups.iter().any(|group| {
-        let ordering = &group.ordering;
-        let read_set = group.read_set();
-        let existing = fences.iter().filter(|(shard, fence)| fence.exists && read_set.contains(**shard));
-        let mut epochs = existing.map(|(_, fence)| fence.layout.map_or(0, |layout| layout.epoch));
-        epochs.any(|epoch| epoch > newest || (ordering.fenced && epoch < ordering.layout.epoch))
+    let is_behind_in = |group: &Group, shard: u32, epoch: u64| {
+        group.ordering.fenced && epoch < group.ordering.layout.epoch && group.read_set().contains(shard)
+    };
+    fences.iter().filter(|(_, fence)| fence.exists).any(|(shard, fence)| {
+        let epoch = fence.layout.map_or(0, |layout| layout.epoch);
+        epoch > newest || groups.iter().any(|group| is_behind_in(group, *shard, epoch))
     })
 }

@@ -227,24 +227,50 @@ fn memory_jobs(coordinator: &Coordinator) -> (MemoryCheck, MemoryReporting) {
 fn fence_check_has_a_lost_shard_recreated() {
     with_real_clock(async {
         let server = RedisServer::start();
-        let mut settings = long_lease("a");
-        settings.timing.routing_cache_ttl_ms = 100;
-        settings.timing.publish_margin_ms = 100;
-        let first = start(settings, &server.store());
-        create(&first, &orders(), 1).await;
-        first.resizes().scale("orders", None, scale_request(2)).await.unwrap();
-        let is_resized = async || stored_group(&first, &orders()).await.active_resharding_id.is_none();
-        eventually("the resize ends", is_resized).await;
-        first.begin_termination();
-        first.stopped(TIMEOUT).await.unwrap();
-
+        resize_and_stop(&server, 2).await;
         server.exec(&["DEL", "orders:1", &fence_key("orders", 1)]);
-        let coordinator = start(long_lease("b"), &server.store());
-        coordinator.refresh_index().await;
-        let is_loaded = async || coordinator.queries().actor(&orders()).await.unwrap().transactions > 0;
-        eventually("the actor has loaded the group", is_loaded).await;
+        let coordinator = start_with_loaded_group(&server).await;
         assert!(!server.exists("orders:1"));
         FenceCheck::new(Arc::clone(coordinator.resizes())).run_once().await;
         eventually("the shard is recreated", async || server.exists("orders:1")).await;
     });
+}
+
+#[test]
+fn fence_check_finds_a_lost_resize_from_no_shards() {
+    with_real_clock(async {
+        let server = RedisServer::start();
+        resize_and_stop(&server, 0).await;
+        let coordinator = start_with_loaded_group(&server).await;
+        let epoch = async || stored_group(&coordinator, &orders()).await.ordering.layout.epoch;
+        let lost_epoch = epoch().await + 1;
+        let fence = fence_key("orders", 0);
+        server.exec(&["HSET", &fence, "epoch", &lost_epoch.to_string()]);
+        server.exec(&["HSET", &fence, "shardCount", "1", "previousShardCount", "0"]);
+
+        FenceCheck::new(Arc::clone(coordinator.resizes())).run_once().await;
+        eventually("a repair replaces the lost layout", async || epoch().await > lost_epoch).await;
+    });
+}
+
+/// Creates a stream with one shard, and resizes it. No watcher of the stream is left afterwards.
+async fn resize_and_stop(server: &RedisServer, shard_count: i64) {
+    let mut settings = long_lease("a");
+    settings.timing.routing_cache_ttl_ms = 100;
+    settings.timing.publish_margin_ms = 100;
+    let coordinator = start(settings, &server.store());
+    create(&coordinator, &orders(), 1).await;
+    coordinator.resizes().scale("orders", None, scale_request(shard_count)).await.unwrap();
+    let is_resized = async || stored_group(&coordinator, &orders()).await.active_resharding_id.is_none();
+    eventually("the resize ends", is_resized).await;
+    coordinator.begin_termination();
+    coordinator.stopped(TIMEOUT).await.unwrap();
+}
+
+async fn start_with_loaded_group(server: &RedisServer) -> Coordinator {
+    let coordinator = start(long_lease("b"), &server.store());
+    coordinator.refresh_index().await;
+    let is_loaded = async || coordinator.queries().actor(&orders()).await.unwrap().transactions > 0;
+    eventually("the actor has loaded the group", is_loaded).await;
+    coordinator
 }
