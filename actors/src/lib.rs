@@ -70,5 +70,4 @@ pub use group::{manual, shared::TestHooks};
 pub use handle::message::{Reply, Request, Response, WatchStream, unhealthy_response};
 pub use handle::registry::Registry;
 pub use handle::status::{ActorStats, ActorStatus};
-pub use handle::wills::HeldWill;
 pub use supervisor::dispatch::Actors;

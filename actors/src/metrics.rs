@@ -118,14 +118,6 @@ pub(crate) fn decided(counts: &DecisionStats) {
     }
 }
 
-pub(crate) fn will_registered() {
-    gauge!("rsc_wills").increment(1.0);
-}
-
-pub(crate) fn will_ended() {
-    gauge!("rsc_wills").decrement(1.0);
-}
-
 pub(crate) fn invariant_violated(violation: &Violation) {
     counter!("rsc_invariant_violation_total", "invariant" => violation.invariant).increment(1);
 }

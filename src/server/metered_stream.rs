@@ -48,7 +48,12 @@ impl MeteredStream {
         ready!(self.connection.poll_may_read(context));
         let limit = buffer.remaining().min(READ_SIZE - self.unparsed);
         let mut limited = ReadBuf::new(buffer.initialize_unfilled_to(limit));
-        ready!(Pin::new(&mut self.transport).poll_read(context, &mut limited))?;
+        let result = ready!(Pin::new(&mut self.transport).poll_read(context, &mut limited));
+        // An error counts too: a reset, or a close without a goodbye in TLS.
+        if limit > 0 && limited.filled().is_empty() {
+            self.connection.record_end_of_input();
+        }
+        result?;
         self.connection.record_read(limited.filled());
         let read = limited.filled().len();
         buffer.advance(read);

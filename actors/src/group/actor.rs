@@ -24,7 +24,6 @@ use crate::group::shared::Shared;
 use crate::handle::inbox::{CloseReason, Wake, Work};
 use crate::handle::message::{ActorEnded, Envelope, WatchStream};
 use crate::handle::registry::GroupHandle;
-use crate::handle::wills::WillsElsewhere;
 use crate::storage::watermark::Measurement;
 
 /// The group is reported as unhealthy after more consecutive lock timeouts than this.
@@ -45,7 +44,6 @@ pub(crate) struct GroupActor {
     /// The actix timer for the scheduler's next wake-up.
     wakeup: Option<(Instant, SpawnHandle)>,
     peer_poll: Option<SpawnHandle>,
-    wills_elsewhere: WillsElsewhere,
     task: Option<RunningTask>,
     /// The state of the current wait after a resize, which outlives the tasks that measure it.
     measurement: Option<Arc<Mutex<Measurement>>>,
@@ -93,7 +91,6 @@ impl GroupActor {
                 scheduler: Scheduler::default(),
                 wakeup: None,
                 peer_poll: None,
-                wills_elsewhere: WillsElsewhere::default(),
                 task: None,
                 measurement: None,
                 stream_check: StreamCheck::NotRequested,
@@ -180,7 +177,7 @@ impl GroupActor {
         self.update_task(&state, ctx);
         self.scheduler.reset_timers(&mut state, error.as_ref(), &self.shared.storage.settings, now);
         self.phase = Phase::Idle(state);
-        self.poll_peer(ctx);
+        self.schedule_peer_poll(ctx);
         self.advance(ctx);
     }
 
@@ -245,33 +242,36 @@ impl GroupActor {
         self.advance(ctx);
     }
 
-    /// Polls the stored version while a peer's commit could end a long poll that is parked here.
-    fn poll_peer(&mut self, ctx: &mut Context<Self>) {
+    /// Schedules the next [`Self::poll_peer`] while long polls are parked here.
+    ///
+    /// The timer also runs while no read is needed, because a disconnect does not wake the actor.
+    fn schedule_peer_poll(&mut self, ctx: &mut Context<Self>) {
         let Phase::Idle(state) = &self.phase else { return };
-        if self.peer_poll.is_some() {
+        if self.peer_poll.is_some() || state.long_polls.is_empty() {
             return;
         }
         let settings = &self.shared.storage.settings;
-        // A peer that serves no heartbeats may still hold a member's will.
-        let group = state.cache.last_seen().map(|seen| &seen.group);
-        let mut is_will_elsewhere =
-            || group.is_some_and(|group| self.wills_elsewhere.is_any(group, &self.shared.wills));
-        if state.long_polls.is_empty()
-            || !(state.has_active_peer(settings, Instant::now()) || is_will_elsewhere())
-        {
-            return;
-        }
         let interval = Duration::from_millis(state.timing(settings).heartbeat_interval_ms);
         let mut delay = (interval / PEER_POLLS_PER_HEARTBEAT_INTERVAL).min(MAX_PEER_POLL_DELAY);
         if state.cache.valid().is_some_and(|loaded| loaded.group.state == GroupState::Stable) {
             delay *= STABLE_PEER_POLL_FACTOR;
         }
+        self.peer_poll = Some(ctx.run_later(delay, Self::poll_peer));
+    }
+
+    /// Reads the stored version if a peer's commit could end a long poll (protocol: "Long polling").
+    fn poll_peer(&mut self, ctx: &mut Context<Self>) {
+        self.peer_poll = None;
+        // A running transaction schedules the next poll when it finishes.
+        let Phase::Idle(state) = &self.phase else { return };
+        let peer_may_commit = state.has_active_peer(&self.shared.storage.settings, Instant::now())
+            || state.has_member_without_long_poll();
+        if state.long_polls.is_empty() || !peer_may_commit {
+            return self.schedule_peer_poll(ctx);
+        }
         let store = Arc::clone(&self.shared.storage.store);
         let group = self.group.clone();
-        let poll = async move {
-            tokio::time::sleep(delay).await;
-            store.read_version(&group).await
-        };
+        let poll = async move { store.read_version(&group).await };
         self.peer_poll = Some(ctx.spawn(poll.into_actor(self).map(|result, actor, ctx| {
             actor.peer_poll = None;
             if let (Ok(Some(stored)), Phase::Idle(state)) = (result, &actor.phase)
@@ -280,7 +280,7 @@ impl GroupActor {
                 actor.scheduler.recheck_long_polls();
                 actor.advance(ctx);
             } else {
-                actor.poll_peer(ctx);
+                actor.schedule_peer_poll(ctx);
             }
         })));
     }

@@ -39,6 +39,11 @@ impl LongPollQueue {
         self.callers.is_empty()
     }
 
+    /// Returns whether the member has a long poll whose caller is still connected.
+    pub(crate) fn is_open(&self, member_id: &str) -> bool {
+        self.callers.get(member_id).is_some_and(|caller| !caller.reply.is_closed())
+    }
+
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
         self.deadlines.first().map(|(deadline, _)| *deadline)
     }

@@ -8,7 +8,6 @@ use tokio::sync::mpsc;
 
 use crate::handle::message::{ActorEnded, WatchStream};
 use crate::handle::registry::Registry;
-use crate::handle::wills::HeldWills;
 use crate::runtime::Runtime;
 use crate::storage::Storage;
 use crate::storage::catalog::Catalog;
@@ -19,7 +18,6 @@ pub(crate) struct Shared {
     pub(crate) catalog: Arc<Catalog>,
     pub(crate) registry: Arc<Registry>,
     pub(crate) runtime: Arc<Runtime>,
-    pub(crate) wills: Arc<HeldWills>,
     /// Set by the supervisor when it is started.
     pub(crate) supervisor: OnceLock<Recipient<ActorEnded>>,
     pub(crate) watch_requests: mpsc::UnboundedSender<WatchStream>,

@@ -110,6 +110,14 @@ impl ActorState {
         settings.lease_of(self.cache.last_seen().map(|seen| &seen.group))
     }
 
+    /// Returns whether a live member has no open long poll on this instance.
+    ///
+    /// That member may be sending a heartbeat to a peer, or a peer may be executing its will.
+    pub(super) fn has_member_without_long_poll(&self) -> bool {
+        let Some(seen) = self.cache.last_seen() else { return false };
+        seen.group.live_members().any(|(id, _)| !self.long_polls.is_open(id))
+    }
+
     pub(super) fn has_active_peer(&self, settings: &CoordinatorSettings, now: Instant) -> bool {
         self.peer_wrote_at.is_some_and(|at| now - at < self.lease(settings))
     }

@@ -4,4 +4,3 @@ pub(crate) mod inbox;
 pub(crate) mod message;
 pub(crate) mod registry;
 pub(crate) mod status;
-pub(crate) mod wills;

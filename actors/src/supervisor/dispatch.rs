@@ -23,7 +23,6 @@ use crate::group::state::ActorState;
 use crate::handle::inbox::{CloseReason, PushError, enable_wake_coalescing};
 use crate::handle::message::{Reply, Request, WatchStream, count_reply};
 use crate::handle::registry::{GroupHandle, Registry};
-use crate::handle::wills::HeldWill;
 use crate::metrics;
 use crate::runtime::watchdog::monitor_request_thread;
 use crate::runtime::{Job, Runtime, Threads};
@@ -75,7 +74,6 @@ impl Actors {
             registry,
             runtime,
             supervisor: OnceLock::new(),
-            wills: Arc::default(),
             watch_requests,
             hooks,
         });
@@ -172,11 +170,6 @@ impl Actors {
         }
         let message = format!("group {group} is being created or deleted");
         reject(CoordinatorError::new(ErrorCode::GroupNotReady, message).with_retry_hint())
-    }
-
-    /// Notes that this instance holds the will of an incarnation, until the result is dropped.
-    pub fn hold_will(&self, group: GroupKey, instance_id: String) -> HeldWill {
-        self.shared.wills.add(group, instance_id)
     }
 
     /// Registers the current thread as one that submits heartbeats. Call once per thread.

@@ -3,6 +3,14 @@
 use metrics::{counter, gauge};
 pub(crate) use rsc_actors::metrics::{admin_operation, lifecycle};
 
+pub(crate) fn will_registered() {
+    gauge!("rsc_wills").increment(1.0);
+}
+
+pub(crate) fn will_ended() {
+    gauge!("rsc_wills").decrement(1.0);
+}
+
 pub(crate) fn trimmed(messages: u64) {
     counter!("rsc_trimmed_messages_total").increment(messages);
 }

@@ -7,23 +7,24 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use rsc_actors::error::{CoordinatorError, Result};
 use rsc_actors::storage::retained;
-use rsc_actors::{Actors, HeldWill, Request};
+use rsc_actors::{Actors, Request};
 use rsc_group_core::Command;
 use rsc_protocol::backoff::Backoff;
 use rsc_protocol::will::WillRequest;
 use rsc_protocol::{ErrorCode, GroupKey};
 use tokio::time::{Instant, sleep};
 
-use crate::Coordinator;
 use crate::stream::groups::load_group;
+use crate::{Coordinator, metrics};
 
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
 
 /// An incarnation's will. Dropping it cancels it.
 pub struct Will {
     actors: Actors,
-    held: HeldWill,
+    group: GroupKey,
     member_id: String,
+    instance_id: String,
     ended: Arc<EndedProcesses>,
 }
 
@@ -40,8 +41,14 @@ impl Coordinator {
         if self.is_terminating() {
             return Err(CoordinatorError::terminating());
         }
-        let held = self.actors.hold_will(group, request.instance_id);
-        Ok(Will { actors: self.actors.clone(), held, member_id, ended: Arc::clone(&self.ended_processes) })
+        metrics::will_registered();
+        Ok(Will {
+            actors: self.actors.clone(),
+            group,
+            member_id,
+            instance_id: request.instance_id,
+            ended: Arc::clone(&self.ended_processes),
+        })
     }
 }
 
@@ -56,9 +63,8 @@ impl Will {
     }
 
     async fn end_membership(&self, deadline: Instant) {
-        let Will { actors, held, member_id, .. } = self;
-        let group = held.group();
-        let instance_id = held.instance_id().to_owned();
+        let Will { actors, group, member_id, .. } = self;
+        let instance_id = self.instance_id.clone();
         let command = Command::ProcessEnded { member_id: member_id.clone(), instance_id };
         let mut backoff = RETRY_BACKOFF;
         while let Err(error) = actors.submit(group, Request::Command(command.clone())).await {
@@ -75,8 +81,8 @@ impl Will {
 
     /// Searches the group's shards for records, unless another will's search takes this one along.
     async fn free_retained_keys(&self, deadline: Instant) {
-        let group = self.held.group();
-        if !self.ended.add(group, self.held.instance_id(), deadline) {
+        let group = &self.group;
+        if !self.ended.add(group, &self.instance_id, deadline) {
             return;
         }
         let mut backoff = RETRY_BACKOFF;
@@ -93,11 +99,17 @@ impl Will {
 
     async fn remove_records(&self, instance_ids: &BTreeSet<String>) -> Result<bool> {
         let catalog = self.actors.catalog();
-        let group = load_group(catalog, self.held.group()).await?;
+        let group = load_group(catalog, &self.group).await?;
         let removal = retained::remove_left_by(&catalog.storage, &group, instance_ids).await;
         removal.map_err(|error| {
             CoordinatorError::store_logged(&error, "free retained keys", group.key.stream_prefix())
         })
+    }
+}
+
+impl Drop for Will {
+    fn drop(&mut self) {
+        metrics::will_ended();
     }
 }
 

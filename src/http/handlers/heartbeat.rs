@@ -22,10 +22,13 @@ pub(crate) async fn heartbeat(
     state: Data<AppState>,
     JsonBody(request): JsonBody<HeartbeatRequest>,
 ) -> Result<HttpResponse, ApiError> {
+    let is_long_poll = request.wait_ms.is_some_and(|wait| wait > 0);
     if let Some(connection) = connection(&http) {
         connection.protect();
+        if is_long_poll {
+            connection.start_long_poll();
+        }
     }
-    let is_long_poll = request.wait_ms.is_some_and(|wait| wait > 0);
     let reply = state.coordinator.heartbeat(&path.group, &path.member_id, request).await?;
     let mut response = json_response(HttpResponse::Ok(), &reply);
     if is_long_poll {

@@ -58,6 +58,10 @@ struct State {
     write_blocked_since: Option<Instant>,
     pool: Pool,
     is_will: bool,
+    /// Whether the request that is being served is a long poll.
+    is_long_poll: bool,
+    /// Whether the client has closed its side of the connection.
+    has_input_ended: bool,
     base_bytes: usize,
     /// The cost of the traffic since the connection was last idle.
     traffic_bytes: usize,
@@ -117,6 +121,8 @@ impl OpenConnection {
             write_blocked_since: None,
             pool: Pool::General,
             is_will: false,
+            is_long_poll: false,
+            has_input_ended: false,
             base_bytes: if is_tls { BASE_BYTES + TLS_BYTES } else { BASE_BYTES },
             traffic_bytes: 0,
             retained_bytes: 0,
@@ -145,6 +151,28 @@ impl OpenConnection {
             state.pool = Pool::Protected;
             state.is_will = true;
         });
+    }
+
+    /// Marks the current request as a long poll, which ends when the client closes its side.
+    pub(crate) fn start_long_poll(&self) {
+        self.state.lock().is_long_poll = true;
+        self.drop_if_long_poll_abandoned();
+    }
+
+    /// Records that the client has closed its side of the connection.
+    pub(crate) fn record_end_of_input(&self) {
+        self.state.lock().has_input_ended = true;
+        self.drop_if_long_poll_abandoned();
+    }
+
+    /// Drops the connection if the client has given up its long poll.
+    ///
+    /// actix would keep the handler running, so the group's actor would treat the member as connected.
+    fn drop_if_long_poll_abandoned(&self) {
+        let state = self.state.lock();
+        if state.is_long_poll && state.has_input_ended {
+            self.closed.notify_one();
+        }
     }
 
     /// Records that a request head has arrived.
@@ -307,6 +335,9 @@ impl ActiveRequest {
 
 impl Drop for ActiveRequest {
     fn drop(&mut self) {
-        self.0.update(|state| state.start(Stage::Idle));
+        self.0.update(|state| {
+            state.is_long_poll = false;
+            state.start(Stage::Idle);
+        });
     }
 }

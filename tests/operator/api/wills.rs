@@ -136,10 +136,8 @@ async fn will_ends_a_long_poll_on_another_instance() {
     let builder = || Daemon::redis(&redis).long_lease().set("coordination", "heartbeat-interval", "20s");
     let [serving, holding] = [builder().start(), builder().start()];
     let group = serving.api().create_stream("orders", 1).await;
-    let mut owner = join(&serving, &group, "secret").await;
+    join(&serving, &group, "secret").await;
     let will = register(&holding, &group, "secret");
-    let report = HeartbeatRequest { has_will: Some(true), ..owner.request() };
-    owner.send(&report).await;
     let mut standby = Member::new(&serving.api(), &group, "standby");
     standby.heartbeat().await;
 

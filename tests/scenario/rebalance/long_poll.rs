@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use rsc_protocol::{ErrorCode, GroupKey, HeartbeatEpoch, HeartbeatRequest, HeartbeatResponse, Status};
 use rsc_testkit::{
-    Api, Daemon, DaemonBuilder, Member, RawConnection, RedisServer, group_path, heartbeat_and_disconnect,
-    heartbeat_until_stable, wait_until,
+    Api, DEADLINE, Daemon, DaemonBuilder, Member, RawConnection, RedisServer, group_path,
+    heartbeat_and_disconnect, heartbeat_until_stable, wait_until,
 };
 use serde_json::{Value, json};
 use tokio::task::JoinHandle;
@@ -165,6 +165,36 @@ async fn discards_poll_of_disconnected_client() {
     heartbeat_and_disconnect(daemon.address(), &group, &request).await;
     let response = a.heartbeat().await;
     assert_eq!((response.status, a.owned.len()), (Status::Ok, 1));
+}
+
+/// To leave, a member closes its long poll. A load balancer may give its next connection to a peer.
+#[tokio::test]
+async fn notices_leave_through_a_peer_that_has_never_written() {
+    for closes_at_once in [false, true] {
+        let redis = RedisServer::start();
+        let builder = || with_long_interval(&redis).set("coordination", "index-refresh-interval", "1h");
+        let serving = builder().start();
+        let api = serving.api();
+        let (group, mut leaving, staying) = two_readers(&api).await;
+        let peer = builder().start();
+        let poll = start_long_poll(&redis, staying).await;
+
+        if closes_at_once {
+            let request = HeartbeatRequest { wait_ms: Some(180_000), ..leaving.clone().request() };
+            heartbeat_and_disconnect(serving.address(), &group, &request).await;
+        } else {
+            start_long_poll(&redis, leaving.clone()).await.abort();
+        }
+        // An abandoned poll is counted until its deadline.
+        wait_until("both heartbeats are parked", async || api.metric("rsc_long_polls").await == 2.0).await;
+        // Skips the sequence number that the clone has used.
+        leaving.request();
+        leaving.connect_to(&peer.api());
+        leaving.leave().await;
+
+        let (staying, _) = tokio::time::timeout(DEADLINE, poll).await.unwrap().unwrap();
+        assert_eq!(staying.owned.len(), 2);
+    }
 }
 
 #[tokio::test]

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use rsc_protocol::admin::GroupState;
 use rsc_protocol::keys::Keys;
-use rsc_protocol::{GroupKey, Status};
+use rsc_protocol::{GroupKey, HeartbeatRequest, Status};
 use rsc_testkit::{Api, Daemon, DaemonBuilder, Member, RedisServer, heartbeat_until_stable, wait_until};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
@@ -118,6 +118,28 @@ async fn steady_heartbeat_writes_only_the_lease() {
     assert_eq!(written.len(), 1, "{written:?}");
     assert!(written[0].len() < 1_024, "{written:?}");
     assert_eq!(redis.snapshot(&group).await.unwrap(), snapshot);
+}
+
+#[tokio::test]
+async fn version_is_not_polled_while_every_member_has_a_long_poll() {
+    let redis = RedisServer::start();
+    let daemon = without_sampler(&redis)
+        .set("coordination", "index-refresh-interval", "1h")
+        .set("coordination", "heartbeat-interval", "1500ms")
+        .start();
+    let api = daemon.api();
+    let group = api.create_stream("orders", 1).await;
+    let mut member = Member::new(&api, &group, "a");
+    member.heartbeat().await;
+    member.heartbeat().await;
+
+    let poll = HeartbeatRequest { wait_ms: Some(1_500), ..member.request() };
+    let started = std::time::Instant::now();
+    let mut reads = monitor(&redis, async || drop(member.send(&poll).await)).await;
+    assert!(started.elapsed().as_secs() >= 1, "the heartbeat was not parked");
+    reads.retain(|line| line.contains(r#""HMGET""#) && !line.contains(" lua] "));
+    // Polling would take twelve reads. A periodic job can add one of its own.
+    assert!(reads.len() <= 2, "{reads:?}");
 }
 
 #[tokio::test]
