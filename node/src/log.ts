@@ -88,22 +88,12 @@ export function parseLine(text: string): Line {
   try {
     const { level, message, timestamp: _timestamp, target: _target, ...fields } = JSON.parse(text) as Fields;
     if (typeof level === "string" && typeof message === "string") {
-      // A line with an ID has the error of a handler, which must stay as it is.
-      if (typeof fields.error === "string" && fields.id === undefined)
-        fields.error = renameCaFlags(fields.error);
       return { level: LEVELS[level] ?? "debug", message, fields };
     }
   } catch {
     // It is reported below.
   }
   return { level: "error", message: "the rsc child process reported an error", fields: { output: text } };
-}
-
-/** Replaces the child's flags for CA files with what a Node application can set. */
-function renameCaFlags(error: string): string {
-  return error
-    .replaceAll("--redis-ca-file", "NODE_EXTRA_CA_CERTS or redis.caFile")
-    .replaceAll("--coordinator-ca-file", "NODE_EXTRA_CA_CERTS or coordinatorCaFile");
 }
 
 /** Writes a line to the logs of the clients that it is about, and once to a logger that several share. */

@@ -5,7 +5,15 @@ import { currentTrust, type Trust } from "./trust.js";
 import { type Duration, type Logger, parseDuration } from "./types.js";
 
 /** Credentials for the coordinator. A login is renewed, and a token file read again, as needed. */
-export type Credentials = { username: string; password: string } | { token: string } | { tokenFile: string };
+export type Credentials =
+  | {
+      username: string;
+      password: string;
+      /** Sends both with every request, instead of logging in for a token. */
+      basic?: boolean;
+    }
+  | { token: string }
+  | { tokenFile: string };
 
 /** Redis settings for Cluster, Sentinel, a password file or custom TLS. */
 export interface RedisSettings {
@@ -17,13 +25,21 @@ export interface RedisSettings {
   password?: string;
   /** It is read again for every new connection. */
   passwordFile?: string;
+  /** Overrides the URL. */
+  database?: number;
   /** PEM file of trusted CAs. Default: those that Node trusts. */
   caFile?: string;
   /** PEM files for mutual TLS. They are read again for every new connection. */
   certificateFile?: string;
   keyFile?: string;
+  /** The name to verify in certificates. Default: each server's host. */
+  serverName?: string;
   /** Accepts any server certificate, which lets an attacker pose as the server. */
   tlsInsecure?: boolean;
+  /** Maps each `host:port` that a cluster or sentinel announces to a reachable one. */
+  nodeMappings?: Readonly<Record<string, string>>;
+  /** The time limit for each step of connecting (1 s). */
+  connectTimeout?: Duration;
 }
 
 /**
@@ -116,7 +132,7 @@ export interface ConsumerOptions extends ConnectionOptions {
   stalledAfter?: Duration;
 }
 
-type Kind = "string" | "strings" | "number" | "duration" | "boolean";
+type Kind = "string" | "strings" | "mapping" | "number" | "duration" | "boolean";
 type Kinds<Options> = Record<Exclude<keyof Options, keyof Omit<ConnectionOptions, "commandTimeout">>, Kind>;
 
 export const PRODUCER_OPTIONS: Kinds<ProducerOptions> = {
@@ -158,16 +174,20 @@ const REDIS_OPTIONS: Record<keyof RedisSettings, Kind> = {
   username: "string",
   password: "string",
   passwordFile: "string",
+  database: "number",
   caFile: "string",
   certificateFile: "string",
   keyFile: "string",
+  serverName: "string",
   tlsInsecure: "boolean",
+  nodeMappings: "mapping",
+  connectTimeout: "duration",
 };
 
 /** The settings of one client, as the child expects them. */
 export class Settings {
   readonly stream: string;
-  readonly options: Record<string, string | string[] | boolean> = {};
+  readonly options: Record<string, unknown>;
   readonly variables = Object.fromEntries(
     Object.entries(process.env).filter(([name]) => name.startsWith("RSC_")),
   );
@@ -176,41 +196,51 @@ export class Settings {
   constructor(stream: string, options: ConnectionOptions, kinds: Record<string, Kind>) {
     this.stream = checkText("stream", stream);
     const { redis, credentials, logger: _logger, ...others } = options;
-    this.#add(others, { ...kinds, coordinator: "strings", coordinatorCaFile: "string" });
-    if (typeof redis === "string") this.#add({ redis }, { redis: "string" });
-    else if (redis !== undefined) this.#add(redis, REDIS_OPTIONS, "redis.", ["urls"]);
-    if (credentials !== undefined) {
-      const secret = ["token", "tokenFile"].find((name) => name in credentials);
-      const names = secret ? [secret] : ["username", "password"];
-      this.#add(
-        credentials,
-        Object.fromEntries(names.map((name) => [name, "string"])),
-        "credentials.",
-        names,
-      );
-    }
+    this.options = formatAll(others, { ...kinds, coordinator: "strings", coordinatorCaFile: "string" });
+    if (typeof redis === "string") this.options.redis = { urls: format("redis", redis, "strings") };
+    else if (redis !== undefined) this.options.redis = formatAll(redis, REDIS_OPTIONS, "redis.", ["urls"]);
+    if (credentials !== undefined) this.options.credentials = formatCredentials(credentials);
     if (TLS_URL.test(JSON.stringify([this.options, this.variables]))) this.trust = currentTrust();
-  }
-
-  #add(values: object, kinds: Record<string, Kind>, prefix = "", required: string[] = []): void {
-    const options = values as Record<string, unknown>;
-    checkOptions(options, Object.keys(kinds), prefix);
-    for (const [name, kind] of Object.entries(kinds)) {
-      if (options[name] === undefined && !required.includes(name)) continue;
-      this.options[prefix + name] = format(prefix + name, options[name], kind);
-    }
   }
 }
 
-function format(name: string, value: unknown, kind: Kind): string | string[] | boolean {
+function formatCredentials(credentials: Credentials): object {
+  const prefix = "credentials.";
+  const secret = ["token", "tokenFile"].find((name) => name in credentials);
+  if (secret) return formatAll(credentials, { [secret]: "string" }, prefix, [secret]);
+  const kinds = { username: "string", password: "string", basic: "boolean" } as const;
+  const { basic, ...user } = formatAll(credentials, kinds, prefix, ["username", "password"]);
+  return basic ? { basic: user } : { login: user };
+}
+
+function formatAll(values: object, kinds: Record<string, Kind>, prefix = "", required: string[] = []) {
+  const options = values as Record<string, unknown>;
+  checkOptions(options, Object.keys(kinds), prefix);
+  const formatted: Record<string, unknown> = {};
+  for (const [name, kind] of Object.entries(kinds)) {
+    if (options[name] === undefined && !required.includes(name)) continue;
+    formatted[name] = format(prefix + name, options[name], kind);
+  }
+  return formatted;
+}
+
+function format(name: string, value: unknown, kind: Kind): unknown {
   if (kind === "string") return checkText(name, value);
   if (kind === "strings") return [value].flat().map((text) => checkText(name, text));
+  if (kind === "mapping") return checkMapping(name, value);
   if (kind === "duration") return `${checkDuration(name, value)}ms`;
   if (typeof value !== kind) throw new TypeError(`${name} must be a ${kind}`);
-  if (typeof value === "boolean") return value;
-  if (!Number.isSafeInteger(value) || Number(value) < 0)
+  if (kind === "number" && (!Number.isSafeInteger(value) || Number(value) < 0))
     throw new ConfigError(`${name}: ${value} is not a count`);
-  return String(value);
+  return value;
+}
+
+function checkMapping(name: string, value: unknown): unknown {
+  // A `Map` would silently become an empty object in JSON.
+  if (Object.prototype.toString.call(value) !== "[object Object]")
+    throw new TypeError(`${name} must be a plain object`);
+  for (const text of Object.entries(value as object).flat()) checkText(`each item of ${name}`, text);
+  return value;
 }
 
 /** Returns the milliseconds of a {@link Duration}. */

@@ -8,8 +8,6 @@ export interface Trust {
   pem: string;
   /** Whether Node also uses OpenSSL's store, which it cannot list. The child reads the same files. */
   includesSystem: boolean;
-  /** The setting that an error about a certificate names. */
-  name: string;
 }
 
 export function currentTrust(): Trust {
@@ -17,7 +15,7 @@ export function currentTrust(): Trust {
   // Since Node 22.15, this covers `--use-system-ca` and `tls.setDefaultCACertificates` too.
   const listed = (tls as { getCACertificates?(): string[] }).getCACertificates?.();
   const certificates = listed ?? [...(includesSystem ? [] : tls.rootCertificates), readExtraCertificates()];
-  return { pem: certificates.join("\n"), includesSystem, name: "NODE_EXTRA_CA_CERTS" };
+  return { pem: certificates.join("\n"), includesSystem };
 }
 
 function usesOpenSslStore(): boolean {

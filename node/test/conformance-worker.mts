@@ -53,11 +53,16 @@ async function handle(messages: rsc.Message[]): Promise<void> {
   }
 }
 
+function withUnits(options: Record<string, any>): Record<string, unknown> {
+  return mapValues(options, (value, name) => {
+    if (name === "redis" && typeof value === "object") return withUnits(value);
+    return /(timeout|delay|wait)$/i.test(name) ? `${value}ms` : value;
+  });
+}
+
 async function execute(command: any): Promise<unknown> {
   const { stream = "orders", group = "g", batches, traceparent } = command;
-  const withUnit = (value: unknown, name: string) =>
-    /(timeout|delay|wait)$/i.test(name) ? `${value}ms` : value;
-  const options = mapValues(command.options ?? {}, withUnit);
+  const options = withUnits(command.options ?? {});
   if (command.command === "consume") {
     const consumer = new rsc.Consumer(stream, group, options);
     const running = batches

@@ -13,7 +13,7 @@ from . import _checks as check
 from ._checks import Duration, Path
 from ._client import Client
 from ._message import Delivery, Shard, caller, describe, fail, is_crash, pulled
-from ._settings import Credentials, RedisSettings, Urls, connection
+from ._settings import Credentials, RedisSettings, Urls, connection, native_options
 from ._tracing import GroupName
 from .errors import ClosedError, ConfigError, Declined, ForkError
 
@@ -211,17 +211,13 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
         }
         for name, callback in self._callbacks.items():
             self._check_callable(name, callback)
-        settings: dict[str, object] = {
-            "connection": connection(
-                stream, coordinator, redis, credentials, coordinator_ca_file, command_timeout
-            ),
-            "group": check.text("group", group),
+        options = {
+            **connection(coordinator, redis, credentials, coordinator_ca_file),
             "member_id": check.optional_text("member_id", member_id),
             "concurrency": check.optional_count("concurrency", concurrency, high=1000),
             "order": check.choice("order", order, "key", "shard"),
             "key_field": check.optional_text("key_field", key_field),
             "tenant_separator": check.optional_text("tenant_separator", tenant_separator),
-            "callbacks": list(self._callbacks),
             "max_deliveries": check.optional_count("max_deliveries", max_deliveries),
             "ack_mode": check.choice("ack_mode", ack_mode, "xack", "xackdel", "auto"),
             "will": check.instance("will", will, bool),
@@ -236,7 +232,14 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
                 drain_timeout=drain_timeout,
                 handoff_wait=handoff_wait,
                 stalled_after=stalled_after,
+                command_timeout=command_timeout,
             ),
+        }
+        settings: dict[str, object] = {
+            "stream": check.text("stream", stream),
+            "group": check.text("group", group),
+            "options": native_options(options),
+            "callbacks": list(self._callbacks),
         }
         super().__init__(_native.Consumer, settings)
         self._group_name = GroupName(stream, group)

@@ -65,7 +65,7 @@ def path(name: str, value: object) -> str:
 
 
 def optional_path(name: str, value: object) -> str | None:
-    return None if value is None else path(name, value)
+    return None if value is None else text(name, path(name, value))
 
 
 def count(name: str, value: object, low: int = 1, high: int = 2**63 - 1) -> int:
@@ -91,8 +91,9 @@ def seconds(name: str, value: object) -> float:
     return float(min(value, _MAX_SECONDS))
 
 
-def durations(**values: object) -> dict[str, timedelta | None]:
+def durations(**values: object) -> dict[str, str | None]:
+    """Returns each duration with its unit, as the Rust client reads it."""
     return {
-        name: None if value is None else timedelta(seconds=seconds(name, value))
+        name: None if value is None else f"{round(seconds(name, value) * 1e6)}us"
         for name, value in values.items()
     }

@@ -9,7 +9,7 @@ from . import _checks as check
 from ._checks import Duration, Path
 from ._fields import Key, encode_key
 from ._message import Message, received
-from ._settings import Credentials, RedisSettings, Urls, coordinator_connection
+from ._settings import Credentials, RedisSettings, Urls, connection, native_options
 from .errors import ClosedError
 
 
@@ -101,11 +101,14 @@ class BaseGroup:
             timeout: How long to wait for one coordinator, and for how long to repeat a request
                 that fails (10 s). A coordinator that is making a change gets another minute.
         """
+        options = {
+            **connection(coordinator, redis, credentials, coordinator_ca_file),
+            **check.durations(timeout=timeout),
+        }
         self._settings: dict[str, object] = {
             "stream": check.text("stream", stream),
             "group": check.text("group", group),
-            **coordinator_connection(coordinator, redis, credentials, coordinator_ca_file),
-            **check.durations(timeout=timeout),
+            "options": native_options(options, uses_redis=False),
         }
         self._native: _native.Group | None = None
         self._is_closed = False

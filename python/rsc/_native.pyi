@@ -15,6 +15,7 @@ __all__ = [
     "Group",
     "Message",
     "Operation",
+    "Options",
     "Producer",
     "VERSION",
     "read_metrics",
@@ -123,6 +124,11 @@ class Finalizer:
     """When it is destroyed, it cancels all deliveries and waits for the consumers to leave."""
 
     def __new__(cls) -> Self: ...
+
+@final
+class Options:
+    def __new__(cls, json: str, variables: dict[str, str], uses_redis: bool) -> Self:
+        """Checks the connection settings, without reading files."""
 
 @final
 class Consumer:

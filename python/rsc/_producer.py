@@ -10,7 +10,7 @@ from ._checks import Duration, Path
 from ._client import Client
 from ._fields import NO_DATA, EncodedFields, Fields, Key, encode_content, encode_key
 from ._message import Message
-from ._settings import Credentials, RedisSettings, Urls, connection
+from ._settings import Credentials, RedisSettings, Urls, connection, native_options
 from .errors import BatchPublishError, ForkError, ProducerClosedError, PublishError
 
 _Outcomes: TypeAlias = list[tuple[int, str, str] | PublishError]
@@ -90,13 +90,15 @@ class BaseProducer(Client[_native.Producer]):
             command_timeout: How long to wait for a reply before sending again (2 s).
             max_message_size: The limit for a message's names and values, in bytes (512 MiB).
         """
-        settings: dict[str, object] = {
-            "connection": connection(
-                stream, coordinator, redis, credentials, coordinator_ca_file, command_timeout
-            ),
-            "group": check.optional_text("group", group),
+        options = {
+            **connection(coordinator, redis, credentials, coordinator_ca_file),
             "max_message_size": check.optional_count("max_message_size", max_message_size),
-            **check.durations(publish_timeout=publish_timeout),
+            **check.durations(publish_timeout=publish_timeout, command_timeout=command_timeout),
+        }
+        settings: dict[str, object] = {
+            "stream": check.text("stream", stream),
+            "group": check.optional_text("group", group),
+            "options": native_options(options),
         }
         super().__init__(_native.Producer, settings)
         self._stream = stream

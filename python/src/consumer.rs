@@ -2,10 +2,10 @@
 
 use std::future::ready;
 use std::sync::Arc;
-use std::time::Duration;
 
 use pyo3::prelude::*;
-use rsc_client::consumer::{self, AckMode, ConsumerBuilder, Order, Receiver, ShardHealth};
+use rsc_client::StartError;
+use rsc_client::consumer::{self, ConsumerBuilder, Receiver, ShardHealth};
 
 use crate::batch::{GroupName, Received, Work};
 use crate::callbacks::{Call, Calls};
@@ -14,53 +14,23 @@ use crate::exit::ExitDelay;
 use crate::lifecycle::{Lifecycle, StopSignal};
 use crate::operation::Operation;
 use crate::process::{Local, Process};
-use crate::settings::{Connection, apply, connect};
+use crate::settings::Options;
 
 #[derive(FromPyObject)]
 #[pyo3(from_item_all)]
 struct Settings {
-    connection: Connection,
+    stream: String,
     group: String,
-    concurrency: Option<u32>,
-    order: String,
-    ack_mode: String,
+    options: Options,
     /// The names of the callbacks that are set.
     callbacks: Vec<String>,
-    will: bool,
-    member_id: Option<String>,
-    key_field: Option<String>,
-    tenant_separator: Option<String>,
-    handler_timeout: Option<Duration>,
-    retry_for: Option<Duration>,
-    max_deliveries: Option<u64>,
-    read_ahead: Option<usize>,
-    max_buffer_bytes: Option<usize>,
-    max_connections: Option<usize>,
-    retry_delay: Option<Duration>,
-    max_retry_delay: Option<Duration>,
-    drain_timeout: Option<Duration>,
-    handoff_wait: Option<Duration>,
-    stalled_after: Option<Duration>,
 }
 
 impl Settings {
-    fn builder(self, calls: &Calls) -> ConsumerBuilder {
-        let order = if self.order == "shard" { Order::Shard } else { Order::Key };
-        let mut builder = connect!(consumer::Consumer::builder(), self.connection, "rsc-consumer")
-            .group(self.group)
-            .order(order)
-            .ack_mode(match self.ack_mode.as_str() {
-                "auto" => AckMode::Auto,
-                "xackdel" => AckMode::XackDel,
-                _ => AckMode::Xack,
-            });
-        apply!(builder, self, member_id, retry_for, max_deliveries, read_ahead, max_buffer_bytes);
-        apply!(builder, self, max_connections, retry_delay, max_retry_delay, drain_timeout, stalled_after);
-        apply!(builder, self, concurrency, key_field, tenant_separator, handoff_wait, handler_timeout);
-        if !self.will {
-            builder = builder.without_will();
-        }
-        calls.rebalances(builder, &self.callbacks)
+    fn builder(self, calls: &Calls) -> Result<ConsumerBuilder, StartError> {
+        let Options { options, caller } = self.options;
+        let builder = options.consumer(caller)?.stream(self.stream).group(self.group);
+        Ok(calls.rebalances(builder, &self.callbacks))
     }
 }
 
@@ -109,15 +79,15 @@ impl Consumer {
     fn new(py: Python<'_>, settings: Settings) -> PyResult<Self> {
         let process = Process::get(py)?;
         let calls = Calls::new(process);
-        let name =
-            Arc::new(GroupName { stream: settings.connection.stream.clone(), group: settings.group.clone() });
+        let name = Arc::new(GroupName { stream: settings.stream.clone(), group: settings.group.clone() });
         let forwarded = calls.clone();
         // The builder draws the member ID. On this thread, forked siblings would draw the same one.
         let start = move |stop: StopSignal| async move {
+            let builder = settings.builder(&forwarded)?;
             // Subscribing can wait for Redis indefinitely.
             tokio::select! {
                 biased;
-                receiver = settings.builder(&forwarded).subscribe() => receiver.map(Some),
+                receiver = builder.subscribe() => receiver.map(Some),
                 () = stop.wait() => Ok(None),
             }
         };

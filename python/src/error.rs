@@ -3,7 +3,7 @@
 use pyo3::prelude::*;
 use rsc_client::consumer::MemberRejected;
 use rsc_client::producer::PublishError;
-use rsc_client::{ErrorCode, RequestError, StartError};
+use rsc_client::{ErrorClass, RequestError, StartError};
 
 /// The description of an exception. Unlike a [`PyErr`], it holds no Python object.
 #[derive(Clone, Debug)]
@@ -48,63 +48,27 @@ impl From<Failure> for PyErr {
 
 impl From<StartError> for Failure {
     fn from(error: StartError) -> Self {
-        let class = match &error {
-            StartError::InvalidSetting { .. }
-            | StartError::InvalidName(_)
-            | StartError::CoordinatorUrl(_)
-            | StartError::CoordinatorTls(_)
-            | StartError::TokenFile(_)
-            | StartError::RedisSettings(_) => "ConfigError",
-            StartError::Rejected(cause) if is_access_denied(cause) => "AuthenticationError",
-            StartError::Rejected(_) => "RejectedError",
-            _ => "StartError",
-        };
-        Failure::new(class, error)
+        Failure::new(error.class(), error)
     }
-}
-
-fn is_access_denied(error: &RequestError) -> bool {
-    matches!(error.code(), Some(ErrorCode::Unauthorized | ErrorCode::Forbidden))
 }
 
 impl From<RequestError> for Failure {
     fn from(error: RequestError) -> Self {
-        let class = match &error {
-            cause if is_access_denied(cause) => "AuthenticationError",
-            cause if cause.is_permanent() => "RejectedError",
-            _ => "CoordinatorError",
-        };
-        Failure::new(class, error)
+        Failure::new(error.class(), error)
     }
 }
 
 impl From<MemberRejected> for Failure {
     fn from(error: MemberRejected) -> Self {
-        let class = match error {
-            MemberRejected::Credentials { .. } => "AuthenticationError",
-            MemberRejected::TaskFailed { .. } => "Error",
-            _ => "RejectedError",
-        };
-        Failure::new(class, error)
+        match error {
+            MemberRejected::TaskFailed { .. } => Failure::new("Error", error),
+            _ => Failure::new(error.class(), error),
+        }
     }
 }
 
 impl From<PublishError> for Failure {
     fn from(error: PublishError) -> Self {
-        let class = match &error {
-            _ if error.may_be_published() => "IndeterminateError",
-            PublishError::RoutingExpired { .. }
-            | PublishError::RoutingRejected { .. }
-            | PublishError::NoShards { .. }
-            | PublishError::StaleRoute { .. } => "RoutingError",
-            PublishError::OutOfMemory { .. } => "OutOfMemoryError",
-            PublishError::TooLarge { .. } | PublishError::NoFields | PublishError::ReservedField { .. } => {
-                "InvalidMessageError"
-            }
-            PublishError::Unavailable { .. } => "UnavailableError",
-            PublishError::Closed => "ProducerClosedError",
-            _ => "PublishError",
-        };
-        Failure { is_retryable: Some(error.is_retryable()), ..Failure::new(class, error) }
+        Failure { is_retryable: Some(error.is_retryable()), ..Failure::new(error.class(), error) }
     }
 }

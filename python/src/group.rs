@@ -1,8 +1,7 @@
 //! The client for the keys of a group.
 
-use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use pyo3::prelude::*;
 use rsc_client::RequestError;
@@ -13,7 +12,7 @@ use crate::batch::Message;
 use crate::error::Failure;
 use crate::operation::{Operation, Value};
 use crate::process::{Local, Process};
-use crate::settings::{apply, credentials};
+use crate::settings::Options;
 use crate::validity::Validity;
 
 #[derive(FromPyObject)]
@@ -21,23 +20,13 @@ use crate::validity::Validity;
 struct Settings {
     stream: String,
     group: String,
-    coordinators: Vec<String>,
-    coordinator_ca_file: Option<PathBuf>,
-    credentials: Vec<String>,
-    timeout: Option<Duration>,
+    options: Options,
 }
 
 impl Settings {
     fn builder(self) -> GroupBuilder {
-        let mut builder = group::Group::builder()
-            .stream(self.stream)
-            .group(self.group)
-            .credentials(credentials(self.credentials));
-        for url in self.coordinators {
-            builder = builder.coordinator(url);
-        }
-        apply!(builder, self, coordinator_ca_file, timeout);
-        builder
+        let Options { options, caller } = self.options;
+        options.group(caller).stream(self.stream).group(self.group)
     }
 }
 

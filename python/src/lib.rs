@@ -53,6 +53,8 @@ mod _native {
     use crate::process::wakeup_sockets;
     #[pymodule_export]
     use crate::producer::Producer;
+    #[pymodule_export]
+    use crate::settings::Options;
 
     #[pymodule_export]
     const VERSION: &str = env!("CARGO_PKG_VERSION");

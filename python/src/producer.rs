@@ -1,7 +1,6 @@
 //! The producer.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use pyo3::prelude::*;
 use rsc_client::consumer::StopReport;
@@ -12,22 +11,24 @@ use crate::error::Failure;
 use crate::lifecycle::Lifecycle;
 use crate::operation::Operation;
 use crate::process::{Local, Process};
-use crate::settings::{Connection, apply, connect};
+use crate::settings::Options;
 
 #[derive(FromPyObject)]
 #[pyo3(from_item_all)]
 struct Settings {
-    connection: Connection,
+    stream: String,
     group: Option<String>,
-    publish_timeout: Option<Duration>,
-    max_message_size: Option<usize>,
+    options: Options,
 }
 
 impl Settings {
     fn builder(self) -> ProducerBuilder {
-        let mut builder = connect!(producer::Producer::builder(), self.connection, "rsc-producer");
-        apply!(builder, self, group, publish_timeout, max_message_size);
-        builder
+        let Options { options, caller } = self.options;
+        let builder = options.producer(caller).stream(self.stream);
+        match self.group {
+            Some(group) => builder.group(group),
+            None => builder,
+        }
     }
 }
 

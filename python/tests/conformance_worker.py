@@ -141,11 +141,18 @@ def call_group(command: Any, options: Any) -> object:
     return finish(group.redrive(key))
 
 
-def execute(command: Any) -> object:
+def convert(given_options: Any) -> Any:
     options = {}
-    for given, value in command.get("options", {}).items():
+    for given, value in given_options.items():
         name = re.sub("[A-Z]", lambda letter: f"_{letter[0].lower()}", given)
         options[name] = value / 1000 if name.endswith(("timeout", "delay", "wait")) else value
+    if isinstance(options.get("redis"), dict):
+        options["redis"] = rsc.RedisSettings(**convert(options["redis"]))
+    return options
+
+
+def execute(command: Any) -> object:
+    options = convert(command.get("options", {}))
     try:
         if command["command"] == "consume":
             return consume(options, command.get("batches"))

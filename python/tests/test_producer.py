@@ -170,7 +170,7 @@ def test_omits_secrets_from_reprs_and_errors() -> None:
     consumer = rsc.Consumer(
         "orders", "g", coordinator="http://u:secret@a", redis=redis, credentials=credentials
     )
-    with pytest.raises(rsc.ConfigError, match="^urls: ") as error:
+    with pytest.raises(rsc.ConfigError, match="^redis: ") as error:
         consumer.start()
     shown = [redis, credentials, rsc.Credentials.token("secret"), consumer, error.value]
     assert "secret" not in repr(shown)

@@ -60,6 +60,9 @@ const ADVANCED_OPTIONS: &[&str] = &[
     "redis-ca-file",
     "redis-certificate-file",
     "redis-key-file",
+    "redis-server-name",
+    "redis-node-mapping",
+    "redis-connect-timeout",
     "redis-mode",
     "sentinel-master",
     // Admin commands.

@@ -93,14 +93,12 @@ pub(crate) enum Command {
 /// through the environment as if they were required.
 pub(crate) fn parse() -> Cli {
     let matches = try_get_matches(std::env::args_os().collect());
-    matches.and_then(|matches| Cli::from_arg_matches(&matches)).and_then(check_tls_flags).unwrap_or_else(
-        |mut error| {
-            if error.get(ContextKind::Usage).is_some() {
-                error.insert(ContextKind::Usage, ContextValue::StyledStr(invoked_command().render_usage()));
-            }
-            error.exit()
-        },
-    )
+    matches.and_then(|matches| Cli::from_arg_matches(&matches)).unwrap_or_else(|mut error| {
+        if error.get(ContextKind::Usage).is_some() {
+            error.insert(ContextKind::Usage, ContextValue::StyledStr(invoked_command().render_usage()));
+        }
+        error.exit()
+    })
 }
 
 fn try_get_matches(arguments: Vec<OsString>) -> Result<ArgMatches, clap::Error> {
@@ -121,18 +119,6 @@ fn hide_env_values(command: clap::Command) -> clap::Command {
     command
         .mut_args(|arg| if arg.get_env().is_some() { arg.hide_env_values(true) } else { arg })
         .mut_subcommands(hide_env_values)
-}
-
-fn check_tls_flags(cli: Cli) -> Result<Cli, clap::Error> {
-    let result = match &cli.command {
-        Command::Sidecar(arguments) => arguments.connection.check(),
-        Command::Consume(arguments) => arguments.connection.check(),
-        Command::Produce(arguments) => arguments.connection.check(),
-        _ => Ok(()),
-    };
-    result
-        .map(|()| cli)
-        .map_err(|error| invoked_command().error(clap::error::ErrorKind::ArgumentConflict, error))
 }
 
 /// Returns the innermost subcommand named on the command line.

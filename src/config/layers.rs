@@ -10,7 +10,7 @@ use std::time::Duration;
 use figment::error::{Error as FigmentError, Kind};
 use figment::value::{Dict, Map, Value};
 use figment::{Figment, Metadata, Profile, Provider};
-use rsc_redis::{RedisVariables, Setting, SettingNameStyle, split_urls};
+use rsc_redis::{Setting, split_urls};
 
 use super::error::{Origin, one_line};
 use super::keys::{self, KeyKind};
@@ -238,8 +238,7 @@ fn environment_layer(base: &Figment, name: OsString, value: OsString) -> Result<
 
 /// Returns whether `--redis-url` names a server that `RSC_REDIS_URL` does not.
 fn flag_names_other_redis(sources: &Sources) -> bool {
-    let variable = Setting::Urls.name(SettingNameStyle::Environment);
-    let value = sources.environment.iter().find(|(name, _)| name == variable);
+    let value = sources.environment.iter().find(|(name, _)| name == Setting::URLS_VARIABLE);
     let client_urls = value.and_then(|(_, value)| value.to_str()).map(split_urls).unwrap_or_default();
     let flag = sources.flags.iter().find(|flag| flag.key == "redis.urls");
     let flag_urls = flag.and_then(|flag| flag.value.deserialize::<Vec<String>>().ok());
@@ -248,18 +247,17 @@ fn flag_names_other_redis(sources: &Sources) -> bool {
 
 /// Builds a layer for each of the clients' Redis variables, or none unless `RSC_REDIS_URL` is set.
 fn client_layers(base: &Figment, environment: &[(OsString, OsString)]) -> Result<Vec<Layer>, ConfigError> {
-    let value_of = |setting: Setting| {
-        let variable = setting.name(SettingNameStyle::Environment);
+    let value_of = |variable: &str| {
         environment.iter().find(|(name, value)| name == variable && !value.is_empty()).map(|(_, value)| value)
     };
     let mut layers = Vec::new();
-    if value_of(Setting::Urls).is_none() {
+    if value_of(Setting::URLS_VARIABLE).is_none() {
         return Ok(layers);
     }
-    for setting in RedisVariables::SETTINGS {
-        let Some(value) = value_of(setting) else { continue };
-        let key = setting.name(SettingNameStyle::ConfigKeys);
-        let origin = Origin::Environment(setting.name(SettingNameStyle::Environment).to_owned());
+    for (setting, variable) in Setting::VARIABLES {
+        let Some(value) = value_of(variable) else { continue };
+        let key = setting.config_key();
+        let origin = Origin::Environment(variable.to_owned());
         let text =
             value.to_str().ok_or_else(|| ConfigError::key(key, &origin, "the value is not UTF-8 text"))?;
         let value = if setting == Setting::Urls { Value::from(split_urls(text)) } else { Value::from(text) };

@@ -8,6 +8,9 @@ use std::sync::Arc;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use rsc_protocol::auth::LoginRequest;
+use serde::{Deserialize, Deserializer};
+
+use crate::error::TokenError;
 
 type BoxError = Box<dyn Error + Send + Sync>;
 pub(crate) type Provider = Arc<dyn Fn() -> BoxFuture<'static, Result<String, BoxError>> + Send + Sync>;
@@ -19,15 +22,29 @@ pub(crate) type Provider = Arc<dyn Fn() -> BoxFuture<'static, Result<String, Box
 #[derive(Clone, Default)]
 pub struct Credentials(pub(crate) Kind);
 
-#[derive(Clone, Default)]
+#[derive(Clone, Default, Deserialize)]
+#[serde(rename_all = "camelCase")]
 pub(crate) enum Kind {
     #[default]
     Anonymous,
+    #[serde(rename = "token")]
     Bearer(String),
     Basic(LoginRequest),
     Login(LoginRequest),
+    #[serde(rename = "tokenFile")]
     File(PathBuf),
+    #[serde(skip)]
     Provider(Provider),
+}
+
+/// Reads the option `credentials` of another language, such as `{"tokenFile": "/run/token"}`.
+pub(crate) fn deserialize<'de, D: Deserializer<'de>>(input: D) -> Result<Option<Credentials>, D::Error> {
+    Ok(Option::<Kind>::deserialize(input)?.map(Credentials))
+}
+
+/// Returns whether `token` can be sent in a header.
+pub(crate) fn is_well_formed(token: &str) -> bool {
+    !token.is_empty() && token.bytes().all(|byte| byte.is_ascii_graphic())
 }
 
 impl Credentials {
@@ -64,6 +81,25 @@ impl Credentials {
         Credentials(Kind::Provider(Arc::new(move || {
             provider().map(|token| token.map_err(Into::into)).boxed()
         })))
+    }
+
+    /// Fails for a fixed token that cannot be sent.
+    pub(crate) fn checked(self) -> Result<Self, TokenError> {
+        if self.as_token().is_none_or(is_well_formed) { Ok(self) } else { Err(TokenError::Malformed) }
+    }
+
+    /// Returns the token of [`Self::token`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn as_token(&self) -> Option<&str> {
+        if let Kind::Bearer(token) = &self.0 { Some(token) } else { None }
+    }
+
+    /// Returns the username and password of [`Self::login`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn as_login(&self) -> Option<(&str, &str)> {
+        if let Kind::Login(login) = &self.0 { Some((&login.username, &login.password)) } else { None }
     }
 }
 

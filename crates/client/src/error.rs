@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use reqwest::StatusCode;
 use rsc_protocol::{ErrorCode, NameError, shell_quote};
-use rsc_redis::{RedisClientError, SettingsError, TlsError};
+use rsc_redis::{NameStyle, RedisClientError, SettingsError, TlsError};
 use thiserror::Error;
 
 use crate::http::{TransportError, UrlError};
@@ -19,10 +19,10 @@ use crate::http::{TransportError, UrlError};
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum StartError {
-    /// A setting is missing or out of range.
+    /// A setting is out of range.
     #[error("{setting}: {reason}")]
     InvalidSetting {
-        /// The name of the builder method or environment variable.
+        /// The name of the builder method.
         setting: &'static str,
         /// The requirement that was not met.
         reason: &'static str,
@@ -30,15 +30,14 @@ pub enum StartError {
     /// The stream, group or consumer name is invalid (protocol: "Terminology").
     #[error(transparent)]
     InvalidName(#[from] NameError),
-    /// A coordinator URL is invalid.
-    #[error("coordinator: {0}")]
-    CoordinatorUrl(UrlError),
-    /// The coordinator's CA certificates could not be loaded.
-    #[error("coordinator_ca_file: {0}")]
-    CoordinatorTls(TlsError),
-    /// The token file is unreadable or holds no token.
-    #[error("token_file: {0}")]
-    TokenFile(TokenError),
+    /// An address is missing, or a setting for the coordinator is invalid.
+    #[error("{setting}: {problem}")]
+    Connection {
+        /// The name of the option or environment variable.
+        setting: String,
+        /// What is wrong with it.
+        problem: SettingProblem,
+    },
     /// The HTTP client could not be created.
     #[error("failed to create the HTTP client: {0}")]
     HttpClient(TransportError),
@@ -80,6 +79,63 @@ pub enum StartError {
 impl StartError {
     pub(crate) fn invalid_setting(setting: &'static str, reason: &'static str) -> Self {
         StartError::InvalidSetting { setting, reason }
+    }
+
+    /// Returns the error's text for a caller that spells the builders' methods in `style`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn describe(&self, style: NameStyle) -> String {
+        match self {
+            StartError::InvalidSetting { setting, reason } => format!("{}: {reason}", style.option(setting)),
+            other => other.to_string(),
+        }
+    }
+}
+
+/// The problem of a [`StartError::Connection`].
+#[derive(Clone, Debug, Error)]
+#[non_exhaustive]
+pub enum SettingProblem {
+    /// The address is missing. It has no default, because the client has another connection setting.
+    #[error("is not set; pass it, or set {variable}")]
+    Missing {
+        /// The environment variable for the address.
+        variable: &'static str,
+    },
+    /// The list of URLs is empty.
+    #[error("at least one URL is required")]
+    NoUrl,
+    /// A coordinator URL is invalid.
+    #[error(transparent)]
+    Url(UrlError),
+    /// An environment variable is not text.
+    #[error("not UTF-8 text")]
+    NotUtf8,
+    /// A CA file is set, but the client would not encrypt anything.
+    #[error("is for TLS, but no coordinator URL starts with https://")]
+    RequiresHttps,
+    /// The coordinator's CA certificates could not be loaded.
+    #[error(transparent)]
+    Tls(TlsError),
+    /// The token is malformed, or its file is unreadable.
+    #[error(transparent)]
+    Token(TokenError),
+    /// A user is named without a password.
+    #[error("needs a password{}", if *is_withheld { PASSWORD_IS_WITHHELD } else { "; set RSC_PASSWORD" })]
+    NoPassword {
+        /// The user's name.
+        user: String,
+        /// Whether `RSC_PASSWORD` is ignored, because it belongs to other coordinators.
+        is_withheld: bool,
+    },
+}
+
+const PASSWORD_IS_WITHHELD: &str = ", but RSC_PASSWORD is sent only to the coordinators in RSC_COORDINATOR";
+
+impl SettingProblem {
+    /// Returns the error of the option or variable that has this problem.
+    pub(crate) fn of(self, setting: impl Into<String>) -> StartError {
+        StartError::Connection { setting: setting.into(), problem: self }
     }
 }
 

@@ -36,7 +36,7 @@ pub enum UrlError {
 ///
 /// # Errors
 /// See [`UrlError`].
-pub fn parse_base_url(text: &str) -> Result<Url, UrlError> {
+pub(crate) fn parse_base_url(text: &str) -> Result<Url, UrlError> {
     let url = Url::parse(text).map_err(UrlError::Syntax)?;
     if !matches!(url.scheme(), "http" | "https") {
         return Err(UrlError::Scheme);
@@ -203,6 +203,8 @@ pub async fn decode<T: DeserializeOwned>(response: Response) -> Result<Decoded<T
 pub struct TransportError {
     error: Arc<reqwest::Error>,
     is_plaintext: bool,
+    /// The settings with which the caller can trust another CA.
+    trust_settings: Option<Arc<str>>,
     /// Set if the request has timed out before its host had an address.
     slow_lookup: Option<Arc<LookupError>>,
 }
@@ -215,7 +217,12 @@ impl From<reqwest::Error> for TransportError {
         let slow_lookup =
             timed_out_host.and_then(|host| dns::explain_timeout(host, MAX_ADDRESS_AGE)).map(Arc::new);
         // The URL may contain secrets, which `Debug` would print.
-        TransportError { error: Arc::new(error.without_url()), is_plaintext, slow_lookup }
+        TransportError {
+            error: Arc::new(error.without_url()),
+            is_plaintext,
+            trust_settings: None,
+            slow_lookup,
+        }
     }
 }
 
@@ -224,6 +231,13 @@ impl TransportError {
     #[must_use]
     pub fn inner(&self) -> &reqwest::Error {
         &self.error
+    }
+
+    /// Makes the hint about an unknown CA name these settings.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn with_trust_settings(self, settings: Arc<str>) -> Self {
+        TransportError { trust_settings: Some(settings), ..self }
     }
 
     fn root_cause(&self) -> &(dyn StdError + 'static) {
@@ -239,24 +253,24 @@ impl TransportError {
         }
     }
 
-    fn hint(&self) -> Option<&'static str> {
+    fn hint(&self) -> Option<String> {
         let cause = self.root_cause();
         #[cfg(feature = "https")]
         match cause.downcast_ref() {
             Some(rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType)) => {
-                return Some("the server does not use TLS, so use http://");
+                return Some("the server does not use TLS, so use http://".to_owned());
             }
             // The signature is bad if only another CA of the same name is trusted.
             Some(rustls::Error::InvalidCertificate(
                 rustls::CertificateError::UnknownIssuer | rustls::CertificateError::BadSignature,
             )) => {
-                return Some("trust its CA with --coordinator-ca-file (coordinator_ca_file in the library)");
+                return self.trust_settings.as_ref().map(|settings| format!("trust its CA with {settings}"));
             }
             _ => {}
         }
         // A TLS server responds to plaintext with an alert, which does not parse as HTTP.
         (self.is_plaintext && cause.downcast_ref().is_some_and(hyper::Error::is_parse))
-            .then_some("if the server uses TLS, use https://")
+            .then(|| "if the server uses TLS, use https://".to_owned())
     }
 }
 

@@ -13,12 +13,17 @@
 struct Readme;
 
 mod clock;
+#[doc(hidden)]
+pub mod connection;
 pub mod consumer;
 mod credentials;
 mod error;
+mod error_class;
 pub mod group;
 #[doc(hidden)]
 pub mod http;
+#[doc(hidden)]
+pub mod options;
 pub mod producer;
 #[doc(hidden)]
 pub mod state;
@@ -26,18 +31,18 @@ mod trace_context;
 mod transport;
 
 pub use credentials::Credentials;
-pub use error::{OtherDeployment, RequestError, StartError, TokenError};
+pub use error::{OtherDeployment, RequestError, SettingProblem, StartError, TokenError};
+#[doc(hidden)]
+pub use error_class::ErrorClass;
 #[cfg(feature = "https")]
 pub use http::install_crypto_provider;
 #[doc(inline)]
 pub use http::{TransportError, UrlError};
 pub use rsc_protocol::{ErrorCode, FencingToken};
 pub use rsc_redis::{
-    ConnectionSettings, RedisClientError, RedisMode, RedisUrl, ServerError, SettingNameStyle, SettingsError,
-    TlsError, TlsSettings,
+    ConnectionSettings, NameStyle, RedisClientError, RedisMode, RedisUrl, ServerError, SettingNames,
+    SettingsError, TlsError, TlsSettings,
 };
-#[doc(hidden)]
-pub use rsc_redis::{RedisVariables, split_urls};
 
 /// The upper bounds, in seconds, with which the CLI and the Python package export the client's
 /// histograms. Configure your recorder with them to aggregate across languages.

@@ -1,64 +1,53 @@
 //! Flags for connecting to coordinators and Redis.
+//!
+//! They have no defaults and read no variables, because [`rsc_client::connection`] decides which of those apply.
 
-use std::ffi::OsStr;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::Args;
-use rsc_client::group::{Group, GroupBuilder};
-use rsc_client::{
-    ConnectionSettings, Credentials, RedisUrl, RedisVariables, SettingNameStyle, SettingsError, split_urls,
-};
-
-use crate::args::UsageError;
+use rsc_client::connection::{Caller, ConnectionOptions, RedisOptions, Variables};
+use rsc_client::{Credentials, NameStyle};
 
 /// The heading of [`ConnectionArguments`] in grouped help.
 pub const CONNECTION: &str = "Connection";
-/// The environment variable with the password of `--user`.
-pub const PASSWORD_ENV: &str = "RSC_PASSWORD";
-const DEFAULT_REDIS_URL: &str = "redis://127.0.0.1:6379";
-
-/// Returns the password in [`PASSWORD_ENV`], unless it is unset or empty.
-pub fn password_from_env() -> Option<String> {
-    std::env::var(PASSWORD_ENV).ok().filter(|password| !password.is_empty())
-}
 
 /// Coordinator connection flags.
 #[derive(Args, Clone, Debug)]
 pub struct CoordinatorArguments {
-    /// Coordinator URL; repeat the flag or separate with commas for several instances
+    // rustdoc would warn of the bare URL in a doc comment.
     #[arg(
         long = "coordinator",
         value_name = "URL",
-        env = "RSC_COORDINATOR",
-        value_delimiter = ',',
-        default_value = "http://127.0.0.1:8080"
+        help = "Coordinator URL; repeat the flag or separate with commas for several instances \
+                [default: http://127.0.0.1:8080] [env: RSC_COORDINATOR]"
     )]
-    pub coordinators: Vec<String>,
+    coordinators: Option<Vec<String>>,
     /// PEM file of CAs trusted for https:// coordinators [default: system roots]
-    #[arg(long, value_name = "FILE", env = "RSC_COORDINATOR_CA_FILE")]
-    pub coordinator_ca_file: Option<PathBuf>,
-    /// Bearer token for the coordinator
-    #[arg(long, value_name = "TOKEN", env = "RSC_TOKEN", hide_env_values = true)]
-    pub token: Option<String>,
+    /// [env: RSC_COORDINATOR_CA_FILE]
+    #[arg(long, value_name = "FILE")]
+    coordinator_ca_file: Option<PathBuf>,
+    /// Bearer token for the coordinator [env: RSC_TOKEN]
+    #[arg(long, value_name = "TOKEN")]
+    token: Option<String>,
 }
 
 /// Coordinator and Redis connection flags.
 #[derive(Args, Clone, Debug)]
 pub struct ConnectionArguments {
-    /// Where the coordinators are.
     #[command(flatten)]
-    pub coordinator: CoordinatorArguments,
+    coordinator: CoordinatorArguments,
     /// Log in as this user, with the password in RSC_PASSWORD, and renew the token automatically
     /// [default: RSC_USER, unless there is a token]
-    #[arg(long, value_name = "NAME", conflicts_with = "token_file")]
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["token", "token_file"])]
     user: Option<String>,
     /// File with a bearer token; it is read again every minute and when the token is rejected
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", conflicts_with = "token")]
     token_file: Option<PathBuf>,
     /// Redis URL, such as redis://user:password@host:6379/0; repeat the flag or separate with commas for
     /// several nodes [default: redis://127.0.0.1:6379] [env: RSC_REDIS_URL]
     #[arg(long = "redis-url", value_name = "URL")]
-    redis_urls: Vec<String>,
+    redis_urls: Option<Vec<String>>,
     /// Redis deployment mode [default: standalone] [env: RSC_REDIS_MODE]
     #[arg(long, value_name = "MODE", value_parser = ["standalone", "cluster", "sentinel"])]
     redis_mode: Option<String>,
@@ -79,150 +68,77 @@ pub struct ConnectionArguments {
     #[arg(long, value_name = "FILE")]
     redis_ca_file: Option<PathBuf>,
     /// PEM file with the client certificate for rediss://
-    #[arg(long, value_name = "FILE", requires = "redis_key_file")]
+    #[arg(long, value_name = "FILE")]
     redis_certificate_file: Option<PathBuf>,
     /// PEM file with the client certificate's private key
-    #[arg(long, value_name = "FILE", requires = "redis_certificate_file")]
+    #[arg(long, value_name = "FILE")]
     redis_key_file: Option<PathBuf>,
+    /// Name to verify in the certificates of rediss:// servers [default: each server's host]
+    #[arg(long, value_name = "NAME")]
+    redis_server_name: Option<String>,
+    /// Connect to the HOST:PORT TO where a cluster or sentinel announces FROM; repeat for several nodes
+    #[arg(long = "redis-node-mapping", value_name = "FROM=TO", value_parser = node_mapping)]
+    redis_node_mappings: Vec<(String, String)>,
+    /// Time limit for each step of connecting to Redis [default: 1s]
+    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    redis_connect_timeout: Option<Duration>,
     /// Name of the master monitored by Sentinel [env: RSC_REDIS_SENTINEL_MASTER]
     #[arg(long, value_name = "NAME")]
     sentinel_master: Option<String>,
 }
 
-/// A TLS flag was given, but no URL uses TLS.
-#[derive(Debug, thiserror::Error)]
-pub enum TlsFlagError {
-    /// No coordinator URL starts with `https://`.
-    #[error("--coordinator-ca-file requires an https:// URL in --coordinator")]
-    Coordinator,
-    /// No Redis URL starts with `rediss://`.
-    #[error(
-        "--redis-ca-file, RSC_REDIS_CA_FILE, --redis-certificate-file, --redis-key-file and \
-         --redis-tls-insecure require a rediss:// URL"
-    )]
-    Redis,
+fn node_mapping(text: &str) -> Result<(String, String), &'static str> {
+    let (announced, reachable) = text.split_once('=').ok_or("expected HOST:PORT=HOST:PORT")?;
+    Ok((announced.to_owned(), reachable.to_owned()))
 }
 
-/// Returns whether an argument was given as a flag rather than taken from `variable`.
-fn is_from_flag(value: Option<impl AsRef<OsStr>>, variable: &str) -> bool {
-    value.is_some_and(|value| std::env::var_os(variable).as_deref() != Some(value.as_ref()))
-}
-
-/// Returns the credentials of `user`, who was named by the flag or variable `source`.
-fn login(source: &str, user: &str) -> Result<Credentials, UsageError> {
-    let missing = || UsageError::new(format!("{source} needs a password: set {PASSWORD_ENV}"));
-    Ok(Credentials::login(user, password_from_env().ok_or_else(missing)?))
+/// Returns this process as the caller of a client. `client_name` appears in `CLIENT LIST`.
+pub fn command(client_name: Option<&str>) -> Caller {
+    Caller {
+        style: NameStyle::Flags,
+        variables: Variables::Process,
+        client_name: client_name.map(str::to_owned),
+    }
 }
 
 impl CoordinatorArguments {
-    /// Returns whether the token comes from `--token`. Other flags override only `RSC_TOKEN`.
-    pub fn has_token_flag(&self) -> bool {
-        is_from_flag(self.token.as_ref(), "RSC_TOKEN")
-    }
-
-    /// Returns the user in `RSC_USER`, unless it is unset or empty.
-    ///
-    /// If `RSC_COORDINATOR` is set, the user belongs to those coordinators. The password is then
-    /// never sent to another one that `--coordinator` names.
-    pub fn user_from_env(&self) -> Option<String> {
-        let is_for_other_coordinators = std::env::var("RSC_COORDINATOR").is_ok_and(|listed| {
-            let is_listed = |url: &String| listed.split(',').any(|listed_url| listed_url == url);
-            !self.coordinators.iter().all(is_listed)
-        });
-        if is_for_other_coordinators {
-            return None;
+    /// Returns the flags as the options of a client.
+    pub fn options(&self) -> ConnectionOptions {
+        ConnectionOptions {
+            coordinator: self.coordinators.clone(),
+            coordinator_ca_file: self.coordinator_ca_file.clone(),
+            credentials: self.token.as_ref().map(Credentials::token),
+            ..ConnectionOptions::default()
         }
-        std::env::var("RSC_USER").ok().filter(|user| !user.is_empty())
-    }
-
-    /// Rejects a CA file without an `https://` URL, because the user evidently expects TLS.
-    pub fn check(&self) -> Result<(), TlsFlagError> {
-        // The environment variable may be set for other invocations, so it is not an error.
-        let from_flag = is_from_flag(self.coordinator_ca_file.as_ref(), "RSC_COORDINATOR_CA_FILE");
-        let is_https = |url: &String| url.to_lowercase().starts_with("https://");
-        if from_flag && !self.coordinators.iter().any(is_https) {
-            return Err(TlsFlagError::Coordinator);
-        }
-        Ok(())
     }
 }
 
 impl ConnectionArguments {
-    /// Rejects TLS flags without a TLS URL, because the user evidently expects encryption.
-    pub fn check(&self) -> Result<(), TlsFlagError> {
-        // An invalid variable is reported when the client starts.
-        let redis = self.redis_values().unwrap_or_default();
-        let redis_tls_files = [&redis.ca_file, &self.redis_certificate_file, &self.redis_key_file];
-        let expects_tls = self.redis_tls_insecure || redis_tls_files.iter().any(|file| file.is_some());
-        // An invalid URL gets a more precise error when the client starts.
-        let is_plaintext = |url: &String| url.parse::<RedisUrl>().is_ok_and(|url| !url.is_tls());
-        if expects_tls && !redis.urls.is_empty() && redis.urls.iter().all(is_plaintext) {
-            return Err(TlsFlagError::Redis);
+    /// Returns the flags as the options of a client.
+    pub(crate) fn options(&self) -> ConnectionOptions {
+        let flags = self.clone();
+        let coordinator = flags.coordinator.options();
+        ConnectionOptions {
+            credentials: flags.token_file.map(Credentials::token_file).or(coordinator.credentials),
+            user: flags.user,
+            redis: Some(RedisOptions {
+                urls: flags.redis_urls,
+                mode: flags.redis_mode,
+                sentinel_master: flags.sentinel_master,
+                username: flags.redis_username,
+                password: flags.redis_password,
+                password_file: flags.redis_password_file,
+                // It is part of the URL.
+                database: None,
+                ca_file: flags.redis_ca_file,
+                certificate_file: flags.redis_certificate_file,
+                key_file: flags.redis_key_file,
+                server_name: flags.redis_server_name,
+                tls_insecure: flags.redis_tls_insecure,
+                node_mappings: flags.redis_node_mappings.into_iter().collect(),
+                connect_timeout: flags.redis_connect_timeout,
+            }),
+            ..coordinator
         }
-        self.coordinator.check()
-    }
-
-    /// Returns the credentials for the coordinator. The flags override `RSC_TOKEN`, which overrides
-    /// `RSC_USER`.
-    pub fn credentials(&self) -> Result<Credentials, UsageError> {
-        let token = self.coordinator.token.as_deref();
-        if self.coordinator.has_token_flag() && (self.user.is_some() || self.token_file.is_some()) {
-            return Err(UsageError::new("--token cannot be used with --user or --token-file".to_owned()));
-        }
-        Ok(match (&self.user, &self.token_file, token) {
-            (Some(user), ..) => login("--user", user)?,
-            (None, Some(path), _) => Credentials::token_file(path),
-            (None, None, Some(token)) => Credentials::token(token),
-            (None, None, None) => match self.coordinator.user_from_env() {
-                Some(user) => login("RSC_USER", &user)?,
-                None => Credentials::default(),
-            },
-        })
-    }
-
-    /// Returns a builder with the coordinators and their credentials, but without a stream and a group.
-    pub fn group_builder(&self) -> Result<GroupBuilder, UsageError> {
-        let mut builder = Group::builder().credentials(self.credentials()?);
-        for url in &self.coordinator.coordinators {
-            builder = builder.coordinator(url);
-        }
-        if let Some(path) = &self.coordinator.coordinator_ca_file {
-            builder = builder.coordinator_ca_file(path);
-        }
-        Ok(builder)
-    }
-
-    /// Returns the Redis settings. `client_name` appears in `CLIENT LIST`.
-    pub fn redis(&self, client_name: &str) -> Result<ConnectionSettings, UsageError> {
-        let settings =
-            self.redis_values().and_then(|values| values.into_settings(SettingNameStyle::CliFlags));
-        let mut settings = settings.map_err(|error| UsageError::new(error.to_string()))?;
-        client_name.clone_into(&mut settings.client_name);
-        settings.tls.certificate_file.clone_from(&self.redis_certificate_file);
-        settings.tls.key_file.clone_from(&self.redis_key_file);
-        settings.tls.insecure = self.redis_tls_insecure;
-        Ok(settings)
-    }
-
-    /// Returns the `RSC_REDIS_*` variables, each overridden by its flag.
-    ///
-    /// If `RSC_REDIS_URL` is set, the other variables belong to those servers. The password is then
-    /// never sent to another one that `--redis-url` names.
-    fn redis_values(&self) -> Result<RedisVariables, SettingsError> {
-        let flag_urls: Vec<String> = self.redis_urls.iter().flat_map(|list| split_urls(list)).collect();
-        let mut environment = RedisVariables::read()?;
-        if !environment.urls.is_empty() && !flag_urls.iter().all(|url| environment.urls.contains(url)) {
-            environment = RedisVariables::default();
-        }
-        let urls = [flag_urls, environment.urls].into_iter().find(|urls| !urls.is_empty());
-        Ok(RedisVariables {
-            urls: urls.unwrap_or_else(|| vec![DEFAULT_REDIS_URL.to_owned()]),
-            mode: self.redis_mode.clone().or(environment.mode),
-            sentinel_master: self.sentinel_master.clone().or(environment.sentinel_master),
-            username: self.redis_username.clone().or(environment.username),
-            password: self.redis_password.clone().or(environment.password),
-            password_file: self.redis_password_file.clone().or(environment.password_file),
-            ca_file: self.redis_ca_file.clone().or(environment.ca_file),
-        })
     }
 }

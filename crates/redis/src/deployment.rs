@@ -72,7 +72,7 @@ impl Deployment {
                 kind,
                 scripts: settings.scripts.clone(),
                 suppress_warnings: Arc::clone(&suppress_warnings),
-                name_style: settings.name_style,
+                names: settings.names,
                 check_after_idle,
                 last_failure: parking_lot::Mutex::default(),
                 has_connected: AtomicBool::default(),

@@ -18,10 +18,9 @@ mod values;
 
 pub use client::{CommandProbe, RedisClient};
 pub use config::address::{Address, Endpoint, NodeMappings};
-pub use config::environment::{RedisVariables, split_urls};
 pub use config::settings::{ConnectionSettings, RedisMode};
 pub use config::tls::{TlsSettings, Trust, client_config, set_default_roots};
-pub use config::url::RedisUrl;
+pub use config::url::{RedisUrl, split_urls};
 pub use connection::claim::Claim;
 pub use connection::dial::{Dialer, ServerKind};
 pub use connection::pool::{ConnectionRole, Node};
@@ -30,9 +29,9 @@ pub use connection::replication::{ReplicaWait, Replicated};
 pub use connection::runtime::{IoRuntime, use_thread_local_connections};
 pub use deployment::Deployment;
 pub use error::{
-    Cause, CommandError, ErrorDetail, Hint, InvalidValue, KeyHint, PasswordFileError, RedisClientError,
-    ReplicationError, ServerError, Setting, SettingNameStyle, SettingsError, TlsError, UrlError,
-    WrongTypeError,
+    Cause, CommandError, ErrorDetail, Hint, InvalidValue, KeyHint, NameStyle, PasswordFileError,
+    RedisClientError, ReplicationError, ServerError, Setting, SettingNames, SettingsError, TlsError,
+    UrlError, WrongTypeError,
 };
 pub use topology::cluster::Cluster;
 pub use topology::sentinel::Sentinels;

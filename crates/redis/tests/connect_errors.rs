@@ -5,7 +5,7 @@ use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
 
-use rsc_redis::{ConnectionSettings, Deployment, RedisClientError, SettingNameStyle};
+use rsc_redis::{ConnectionSettings, Deployment, RedisClientError, SettingNames};
 use tokio::time::Instant;
 
 /// Starts a server that runs `handler` for each connection.
@@ -46,7 +46,7 @@ fn service(greeting: &'static [u8], response: &'static [u8]) -> SocketAddr {
 async fn connect_error(scheme: &str, address: SocketAddr) -> RedisClientError {
     let mut settings = ConnectionSettings::new(format!("{scheme}://{address}"));
     settings.connect_timeout = Duration::from_secs(8);
-    settings.name_style = SettingNameStyle::ConfigKeys;
+    settings.names = SettingNames::CONFIG_KEYS;
     let deployment = Deployment::new(&settings).unwrap();
     deployment.client.connect(Instant::now() + Duration::from_secs(10)).await.unwrap_err()
 }
@@ -155,7 +155,7 @@ async fn reports_tls_mismatch() {
         let _ = client.read_to_end(&mut Vec::new());
     });
     let mut settings = ConnectionSettings::new(format!("rediss://{waits}"));
-    settings.name_style = SettingNameStyle::ConfigKeys;
+    settings.names = SettingNames::CONFIG_KEYS;
     let deployment = Deployment::new(&settings).unwrap();
     let soon = Instant::now() + Duration::from_millis(300);
     let error = deployment.client.connect(soon).await.unwrap_err().to_string();

@@ -86,7 +86,7 @@ pub struct SidecarArguments {
     log: LogArguments,
     /// Where the coordinators and Redis are.
     #[command(flatten, next_help_heading = CONNECTION)]
-    pub connection: ConnectionArguments,
+    connection: ConnectionArguments,
 }
 
 impl SidecarArguments {
@@ -187,7 +187,7 @@ fn start_publisher(
 ) -> anyhow::Result<Option<Publisher>> {
     let Some(address) = arguments.listen else { return Ok(None) };
     let command_timeout = arguments.consumer.command_timeout;
-    let builder = arguments.producer.builder(&arguments.connection, CLIENT_NAME)?;
+    let builder = arguments.producer.builder(&arguments.connection, CLIENT_NAME);
     // The longest call: see `ProducerBuilder::publish_timeout`.
     let publish_time = arguments.producer.publish_timeout.saturating_mul(2).saturating_add(command_timeout);
     Publisher::start(address, secret, builder.command_timeout(command_timeout), publish_time).map(Some)

@@ -17,7 +17,7 @@ use anyhow::Context;
 use clap::Args;
 use rsc_process::stdio;
 use rsc_protocol::keys::DEFAULT_KEY_PREFIX;
-use rsc_redis::{Setting, SettingNameStyle, split_urls};
+use rsc_redis::{Setting, split_urls};
 
 use applications::ExistingDeployment;
 use directory::{Directory, FileChange};
@@ -95,9 +95,8 @@ pub(crate) fn run(arguments: &InitArguments) -> anyhow::Result<ExitCode> {
 impl InitArguments {
     /// Takes the location of Redis from the clients' variables, unless `--redis-url` is given.
     fn with_redis_variables(mut self) -> Self {
-        let variable = |setting: Setting| {
-            std::env::var(setting.name(SettingNameStyle::Environment)).ok().filter(|value| !value.is_empty())
-        };
+        let variable =
+            |setting: Setting| std::env::var(setting.variable()?).ok().filter(|value| !value.is_empty());
         if self.redis_urls.is_empty()
             && let Some(urls) = variable(Setting::Urls)
         {

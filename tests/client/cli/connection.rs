@@ -100,7 +100,10 @@ async fn fails_fast_on_bad_token_or_unknown_group() {
                 run(&mut fixture.command_for(subcommand, "g", &fixture.daemon.url(), &["--token", token]))
                     .await;
             assert_eq!(code, Some(2), "{token:?}: {stderr}");
-            assert!(stderr.contains("error: --token: must be non-empty printable ASCII"), "{stderr}");
+            assert!(
+                stderr.contains("error: --token: the token must be non-empty printable ASCII"),
+                "{stderr}"
+            );
         }
     }
     let daemon = start_secure(&fixture);
@@ -168,7 +171,7 @@ async fn exits_on_missing_or_wrong_credentials() {
         (&[][..], "", 1, "give the client a user name"),
         (&["--user", "root"], "wrong", 1, "wrong user or password"),
         (&["--user", "root"], "", 2, "set RSC_PASSWORD"),
-        (&["--user", "root", "--token", "t"], "pw-root", 2, "--token cannot be used with"),
+        (&["--user", "root", "--token", "t"], "pw-root", 2, "cannot be used with '--token"),
         (&["--token-file", "/nowhere"], "", 2, "--token-file: failed to read /nowhere"),
     ] {
         for (subcommand, expected_code) in [("consume", consume_code), ("produce", 2)] {

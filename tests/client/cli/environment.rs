@@ -2,9 +2,8 @@
 
 use std::process::{Command, Stdio};
 
-use rsc_client::consumer::ConsumerBuilder;
-use rsc_client::producer::ProducerBuilder;
-use rsc_testkit::{Daemon, RedisSentinel, Stream, wait_until};
+use rsc_testkit::{Daemon, RedisSentinel, Stream};
+use serde_json::json;
 
 use super::fixture::{Fixture, finish, spawn};
 
@@ -47,23 +46,23 @@ async fn the_password_goes_only_to_the_url_of_the_environment() {
     }
 }
 
-/// Runs itself in a child process, because a test cannot safely change its own environment.
 #[tokio::test]
-async fn builders_read_the_environment() {
-    const IS_CHILD: &str = "RSC_TEST_CHILD";
-    if std::env::var_os(IS_CHILD).is_some() {
-        let producer = ProducerBuilder::from_env().unwrap().stream("orders").start().await.unwrap();
-        let consumer = ConsumerBuilder::from_env().unwrap().stream("orders").group("g");
-        let receiver = consumer.subscribe().await.unwrap();
-        wait_until("a message is published", async || producer.publish("key", &1).await.is_ok()).await;
-        receiver.receive(1).await.unwrap();
-        return;
-    }
+async fn the_token_goes_only_to_the_coordinators_of_the_environment() {
     let fixture = Fixture::new(1).await;
-    let mut command = Command::new(std::env::current_exe().unwrap());
-    command.args(["builders_read_the_environment", "--nocapture"]).env(IS_CHILD, "1");
-    command.env("RSC_COORDINATOR", fixture.daemon.url()).env("RSC_REDIS_URL", fixture.redis.url());
-    let (code, stderr) = finish(spawn(command.stdout(Stdio::null()).stderr(Stdio::piped()))).await;
-    assert_eq!(code, Some(0), "{stderr}");
-    assert!(fixture.redis.command::<usize>(&["XLEN", "orders:0"]).await > 0);
+    let users = "[[security.users]]\nusername = 'root'\npassword = 'pw'\nroles = ['ADMIN']\n";
+    let daemon = Daemon::redis(&fixture.redis).secure(users).start();
+    let login = json!({ "username": "root", "password": "pw" });
+    let session = daemon.api().post("/coord/v1/auth/login", &login).await.success();
+    let no_sessions = tempfile::tempdir().unwrap();
+    for arguments in ["produce orders --count 1", "groups"] {
+        for (listed, is_sent) in [(daemon.url().as_str(), true), ("", true), ("http://elsewhere", false)] {
+            let mut command = Command::new(env!("CARGO_BIN_EXE_rsc"));
+            command.args(arguments.split(' ')).args(["--coordinator", &daemon.url()]);
+            command.env("RSC_COORDINATOR", listed).env("RSC_TOKEN", session["accessToken"].as_str().unwrap());
+            command.env("RSC_REDIS_URL", fixture.redis.url()).env("XDG_CONFIG_HOME", no_sessions.path());
+            let (code, stderr) = finish(spawn(command.stdout(Stdio::null()).stderr(Stdio::piped()))).await;
+            let outcome = (code == Some(0), stderr.contains("UNAUTHORIZED"));
+            assert_eq!(outcome, (is_sent, !is_sent), "{arguments} beside {listed:?}: {stderr}");
+        }
+    }
 }

@@ -3,6 +3,7 @@
 //! The scenarios hold all assertions. Each language supplies a worker, which runs commands and logs its
 //! handler calls.
 
+mod connecting;
 mod consuming;
 mod fixture;
 mod operating;
@@ -36,7 +37,9 @@ macro_rules! suite {
                 operating::group_acts_on_one_key,
                 operating::skip_cancels_the_handler,
                 operating::errors_have_their_classes,
-                operating::password_of_the_environment_goes_only_to_its_address
+                connecting::secrets_of_the_environment_go_only_to_its_addresses,
+                connecting::tls_setting_is_refused_beside_plain_addresses,
+                connecting::every_library_has_the_same_redis_options
                 $(, $file::$further)*
             );
         }

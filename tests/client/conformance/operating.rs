@@ -6,17 +6,17 @@ use rsc_testkit::{Daemon, wait_until};
 use serde_json::{Value, json};
 
 use super::Fixture;
-use super::worker::{Language, Worker, base64};
+use super::worker::{Language, base64};
 
 const TRACEPARENT: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
 const BINARY: &[u8] = b"\xff\x00\n";
 const NOWHERE: &str = "127.0.0.1:1";
 
-fn publish(options: Value, message: Value) -> Value {
+pub(super) fn publish(options: Value, message: Value) -> Value {
     json!({ "command": "publish", "options": options, "messages": [message] })
 }
 
-fn message(key: &str, data: impl Into<Value>) -> Value {
+pub(super) fn message(key: &str, data: impl Into<Value>) -> Value {
     json!({ "key": base64(key), "data": data.into(), "fields": {} })
 }
 
@@ -136,20 +136,4 @@ pub(super) async fn errors_have_their_classes(language: Language) {
     assert_eq!(full, json!({ "class": "OutOfMemoryError", "isRetryable": true }));
     let invalid = worker.ask(json!({ "command": "consume", "options": { "concurrency": 0 } })).await;
     assert_eq!(invalid["class"], "ConfigError");
-}
-
-pub(super) async fn password_of_the_environment_goes_only_to_its_address(language: Language) {
-    let fixture = Fixture::start(language, 1).await;
-    let (coordinator, redis) = (fixture.daemon.url(), fixture.redis.url());
-    // Redis rejects the login, so a publish fails exactly if the password is sent.
-    let variables = [
-        ("RSC_COORDINATOR", coordinator.as_str()),
-        ("RSC_REDIS_URL", &redis),
-        ("RSC_REDIS_USERNAME", "app"),
-        ("RSC_REDIS_PASSWORD", "secret"),
-    ];
-    let worker = Worker::start(language, &variables);
-    let options = json!({ "coordinator": coordinator, "redis": redis });
-    assert_eq!(worker.ask(publish(options, message("a", 0))).await[0]["shard"], 0);
-    assert!(worker.ask(publish(json!({}), message("a", 1))).await["class"].is_string());
 }

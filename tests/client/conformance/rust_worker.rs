@@ -10,8 +10,8 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use rsc_client::consumer::{BoxError, Consumer, Declined, Message, Order, Permanent};
 use rsc_client::group::{Group, SkipOptions};
-use rsc_client::producer::{self, Producer, PublishError};
-use rsc_client::{ErrorCode, RequestError, StartError};
+use rsc_client::producer::{self, Producer};
+use rsc_client::{ConnectionSettings, ErrorClass, RequestError, StartError};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -64,9 +64,9 @@ async fn run() {
     for line in std::io::stdin().lines() {
         let command: Value = serde_json::from_str(&line.unwrap()).unwrap();
         let reply = match command["command"].as_str().unwrap() {
-            "consume" => consume(&command).await.unwrap_or_else(|error| describe_start_error(&error)),
-            "publish" => publish(&command).await.unwrap_or_else(|error| describe_start_error(&error)),
-            _ => call_group(&command).await.unwrap_or_else(|error| describe_request_error(&error)),
+            "consume" => consume(&command).await.unwrap_or_else(|error| describe_error(&error)),
+            "publish" => publish(&command).await.unwrap_or_else(|error| describe_error(&error)),
+            _ => call_group(&command).await.unwrap_or_else(|error| describe_error(&error)),
         };
         println!("{}", json!({ "reply": reply }));
         if command["command"] == "consume" {
@@ -89,6 +89,26 @@ fn millis(value: &Value) -> Duration {
 
 fn bytes(value: &Value) -> Vec<u8> {
     BASE64_STANDARD.decode(text(value)).unwrap()
+}
+
+fn redis_settings(given: &Value) -> ConnectionSettings {
+    let Some(options) = given.as_object() else { return text(given).into() };
+    let mut settings = ConnectionSettings::new("");
+    for (name, value) in options {
+        match name.as_str() {
+            "urls" => settings.urls = vec![text(value).into()],
+            "username" => settings.username = Some(text(value).into()),
+            "passwordFile" => settings.password_file = Some(text(value).into()),
+            "database" => settings.database = value.as_i64(),
+            "caFile" => settings.tls.ca_file = Some(text(value).into()),
+            "serverName" => settings.tls.server_name = Some(text(value).into()),
+            "tlsInsecure" => settings.tls.insecure = true,
+            "nodeMappings" => settings.node_mappings = serde_json::from_value(value.clone()).unwrap(),
+            "connectTimeout" => settings.connect_timeout = millis(value),
+            _ => panic!("unknown option {name}"),
+        }
+    }
+    settings
 }
 
 async fn consume(command: &Value) -> Result<Value, StartError> {
@@ -185,7 +205,8 @@ async fn publish(command: &Value) -> Result<Value, StartError> {
     for (name, value) in options(command) {
         builder = match name {
             "coordinator" => builder.coordinator(text(value)),
-            "redis" => builder.redis(text(value)),
+            "coordinatorCaFile" => builder.coordinator_ca_file(text(value)),
+            "redis" => builder.redis(redis_settings(value)),
             "publishTimeout" => builder.publish_timeout(millis(value)),
             "maxMessageSize" => builder.max_message_size(value.as_u64().unwrap() as usize),
             _ => panic!("unknown option {name}"),
@@ -207,9 +228,9 @@ async fn publish(command: &Value) -> Result<Value, StartError> {
         [Ok(published)] => {
             json!([{ "shard": published.shard, "streamKey": published.stream_key, "id": published.id }])
         }
-        [Err(error)] => json!({ "class": class_of(error), "isRetryable": error.is_retryable() }),
+        [Err(error)] => json!({ "class": error.class(), "isRetryable": error.is_retryable() }),
         _ => {
-            let classes = results.iter().map(|result| result.as_ref().err().map(class_of));
+            let classes = results.iter().map(|result| result.as_ref().err().map(ErrorClass::class));
             json!({ "results": Value::from_iter(classes) })
         }
     })
@@ -244,31 +265,7 @@ async fn call_group(command: &Value) -> Result<Value, RequestError> {
     })
 }
 
-fn class_of(error: &PublishError) -> &'static str {
-    match error {
-        PublishError::Unavailable { .. } => "UnavailableError",
-        PublishError::RoutingExpired { .. } => "RoutingError",
-        PublishError::OutOfMemory { .. } => "OutOfMemoryError",
-        PublishError::TooLarge { .. } | PublishError::ReservedField { .. } => "InvalidMessageError",
-        _ => "PublishError",
-    }
-}
-
-fn describe_start_error(error: &StartError) -> Value {
-    match error {
-        StartError::Rejected(cause) => describe_request_error(cause),
-        StartError::InvalidSetting { .. } | StartError::CoordinatorUrl(_) => {
-            json!({ "class": "ConfigError", "isRetryable": false })
-        }
-        _ => json!({ "class": "StartError", "isRetryable": false }),
-    }
-}
-
-fn describe_request_error(error: &RequestError) -> Value {
-    let class = match error.code() {
-        Some(ErrorCode::Unauthorized) => "AuthenticationError",
-        _ if error.is_permanent() => "RejectedError",
-        _ => "CoordinatorError",
-    };
-    json!({ "class": class, "isRetryable": false })
+fn describe_error(error: &(impl ErrorClass + ToString)) -> Value {
+    println!("{}", json!({ "error": error.to_string() }));
+    json!({ "class": error.class(), "isRetryable": false })
 }

@@ -237,10 +237,7 @@ async fn rejects_invalid_settings() {
     ];
     for (builder, setting) in wrong {
         let error = builder.start().await.unwrap_err();
-        assert!(
-            matches!(&error, StartError::InvalidSetting { setting: named, .. } if *named == setting),
-            "{error}"
-        );
+        assert!(error.to_string().starts_with(&format!("{setting}: ")), "{error}");
     }
     let error = fixture.builder().stream("{a}").start().await.unwrap_err();
     assert!(matches!(error, StartError::InvalidName(_)), "{error}");

@@ -75,7 +75,7 @@ async fn explicit_credentials_need_no_token_file() {
     let with_token = Cli::for_daemon(&daemon).env("RSC_TOKEN", token.trim());
     with_token.run(&["groups"]).await.expect_success();
     let conflict = with_token.run(&["groups", "--user", "eye", "--token", "other"]).await;
-    assert!(conflict.code == 2 && conflict.stderr.contains("cannot be used together"), "{conflict:?}");
+    assert!(conflict.code == 2 && conflict.stderr.contains("cannot be used with"), "{conflict:?}");
     // This user is read-only.
     let rejected = with_token.run(&["create", "orders"]).await;
     assert!(rejected.code == 1 && rejected.stderr.contains("FORBIDDEN"), "{rejected:?}");

@@ -17,7 +17,7 @@ pub(crate) struct ServerArguments {
     pub(super) coordinator: CoordinatorArguments,
     /// User name; the password is read from RSC_PASSWORD or prompted for [default: RSC_USER, or
     /// the logged-in user]
-    #[arg(long, value_name = "NAME")]
+    #[arg(long, value_name = "NAME", conflicts_with = "token")]
     pub(super) user: Option<String>,
 }
 

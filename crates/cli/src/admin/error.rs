@@ -2,6 +2,7 @@
 
 use std::process::ExitCode;
 
+use rsc_client::StartError;
 use rsc_client::http::ErrorResponse;
 use rsc_protocol::ErrorCode;
 use thiserror::Error;
@@ -74,6 +75,13 @@ impl CommandError {
 
     pub(crate) fn exit_code(&self) -> ExitCode {
         ExitCode::from(self.exit as u8)
+    }
+}
+
+/// The commands start no client, so such an error is always about a flag or a variable.
+impl From<StartError> for CommandError {
+    fn from(error: StartError) -> Self {
+        CommandError::usage(error.to_string())
     }
 }
 

@@ -136,6 +136,5 @@ async fn call<A>(
     arguments: &A,
     command: impl AsyncFnOnce(&Client, &Screen, &A) -> CommandResult,
 ) -> CommandResult {
-    common.server.coordinator.check().map_err(|error| CommandError::usage(error.to_string()))?;
     command(&Client::new(&common.server)?, &Screen::new(common.output), arguments).await
 }

@@ -2,13 +2,12 @@
 
 use std::io::{self, BufRead, IsTerminal, Read, Write};
 
-use rsc_process::connection::{PASSWORD_ENV, password_from_env};
+use rsc_client::connection::PASSWORD_VARIABLE;
 use rsc_protocol::auth::LoginRequest;
 use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcsetattr};
 
 use super::error::{CommandError, CommandResult};
 use crate::admin::output::format::escaped;
-use crate::admin::output::shell::bash_quote;
 
 const MAX_INPUT_BYTES: u64 = 8_192;
 
@@ -28,19 +27,8 @@ pub(crate) fn confirm(summary: &[String]) -> CommandResult {
     Err(CommandError::failed("cancelled, nothing was changed"))
 }
 
-/// Reads the password for `--user` from the environment or the terminal.
-pub(crate) fn read_password(user: &str) -> CommandResult<String> {
-    match password_from_env() {
-        Some(password) => Ok(password),
-        None if io::stdin().is_terminal() => prompt_password(user),
-        None => Err(CommandError::usage(format!(
-            "--user {} needs a password: set {PASSWORD_ENV}, or run rsc login",
-            bash_quote(user)
-        ))),
-    }
-}
-
-fn prompt_password(user: &str) -> CommandResult<String> {
+/// Asks for the password of `user` on the terminal.
+pub(crate) fn prompt_password(user: &str) -> CommandResult<String> {
     let io_error = |error: io::Error| CommandError::failed(format!("failed to read the password: {error}"));
     // Disable echo before prompting, so that input typed immediately is hidden too.
     let _no_echo = NoEchoGuard::new().map_err(io_error)?;
@@ -68,20 +56,23 @@ impl Drop for NoEchoGuard {
     }
 }
 
-/// Reads the user name, unless `user` gives it, and the password, unless the environment has it.
-pub(crate) fn read_credentials(user: Option<&str>) -> CommandResult<LoginRequest> {
-    let credentials =
-        if io::stdin().is_terminal() { prompt_credentials(user)? } else { piped_credentials(user)? };
+/// Reads whichever of the `user` and the `password` is missing.
+pub(crate) fn read_credentials(user: Option<&str>, password: Option<String>) -> CommandResult<LoginRequest> {
+    let credentials = if io::stdin().is_terminal() {
+        prompt_credentials(user, password)?
+    } else {
+        piped_credentials(user, password)?
+    };
     if credentials.username.is_empty() || credentials.password.is_empty() {
         return Err(CommandError::usage(format!(
-            "user name or password is missing: pass --user and set {PASSWORD_ENV}, or write two \
+            "user name or password is missing: pass --user and set {PASSWORD_VARIABLE}, or write two \
              lines to standard input"
         )));
     }
     Ok(credentials)
 }
 
-fn prompt_credentials(user: Option<&str>) -> CommandResult<LoginRequest> {
+fn prompt_credentials(user: Option<&str>, password: Option<String>) -> CommandResult<LoginRequest> {
     let username = match user {
         Some(user) => user.to_owned(),
         None => {
@@ -91,13 +82,12 @@ fn prompt_credentials(user: Option<&str>) -> CommandResult<LoginRequest> {
             line.trim().to_owned()
         }
     };
-    let password = read_password(&username)?;
+    let password = password.map_or_else(|| prompt_password(&username), Ok)?;
     Ok(LoginRequest { username, password })
 }
 
 /// Takes each missing value from the next line of standard input.
-fn piped_credentials(user: Option<&str>) -> CommandResult<LoginRequest> {
-    let password = password_from_env();
+fn piped_credentials(user: Option<&str>, password: Option<String>) -> CommandResult<LoginRequest> {
     let mut input = String::new();
     if user.is_none() || password.is_none() {
         io::stdin().lock().take(MAX_INPUT_BYTES).read_to_string(&mut input).map_err(input_error)?;

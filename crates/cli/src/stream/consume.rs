@@ -70,7 +70,7 @@ pub struct ConsumeArguments {
     log: LogArguments,
     /// Where the coordinators and Redis are.
     #[command(flatten, next_help_heading = CONNECTION)]
-    pub connection: ConnectionArguments,
+    connection: ConnectionArguments,
 }
 
 /// Runs `rsc consume` and returns its exit code.
@@ -211,7 +211,7 @@ impl Handler {
     }
 }
 
-fn builder(arguments: &ConsumeArguments) -> Result<ConsumerBuilder, UsageError> {
+fn builder(arguments: &ConsumeArguments) -> anyhow::Result<ConsumerBuilder> {
     let builder = arguments.consumer.builder(&arguments.connection, "rsc-consume")?;
     Ok(builder.stream(&arguments.stream).group(&arguments.group).concurrency(arguments.concurrency))
 }

@@ -10,7 +10,6 @@ use clap::Args;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesOrdered;
 use rsc_client::producer::{Message, Producer, ProducerBuilder, PublishError, Published};
-use rsc_process::args::UsageError;
 use rsc_process::client::delivery_log::{DeliveryLog, Key, now_us};
 use rsc_process::client::producer_arguments::ProducerArguments;
 use rsc_process::client::start_error;
@@ -48,7 +47,7 @@ pub struct ProduceArguments {
     group: Option<String>,
     /// Where the coordinators and Redis are.
     #[command(flatten)]
-    pub connection: ConnectionArguments,
+    connection: ConnectionArguments,
     #[command(flatten)]
     status: StatusArguments,
     /// Generate N messages [default: read standard input]
@@ -139,7 +138,7 @@ async fn produce(arguments: &ProduceArguments) -> anyhow::Result<ExitCode> {
         () = signals.next() => return Ok(interrupted_at_startup()),
     };
     let status = arguments.status.serve()?;
-    let started = builder(arguments)?.start();
+    let started = builder(arguments).start();
     let producer = tokio::select! {
         started = started => started.map_err(start_error)?,
         () = signals.next() => return Ok(interrupted_at_startup()),
@@ -393,12 +392,12 @@ impl RateLimiter {
     }
 }
 
-fn builder(arguments: &ProduceArguments) -> Result<ProducerBuilder, UsageError> {
-    let mut builder = arguments.producer.builder(&arguments.connection, "rsc-produce")?;
+fn builder(arguments: &ProduceArguments) -> ProducerBuilder {
+    let mut builder = arguments.producer.builder(&arguments.connection, "rsc-produce");
     if let Some(group) = &arguments.group {
         builder = builder.group(group);
     }
-    Ok(builder.stream(&arguments.stream).command_timeout(arguments.command_timeout))
+    builder.stream(&arguments.stream).command_timeout(arguments.command_timeout)
 }
 
 #[cfg(test)]

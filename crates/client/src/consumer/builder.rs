@@ -28,9 +28,10 @@ use super::options::{AckMode, Options};
 use super::runtime::call::CallControl;
 use super::runtime::process::SharedProcess;
 use super::runtime::{startup, worker};
+use crate::connection::Connection;
 use crate::credentials::Credentials;
 use crate::error::StartError;
-use crate::transport::coordinator::{CoordinatorClient, CoordinatorSettings};
+use crate::transport::coordinator::CoordinatorClient;
 use crate::transport::defaults;
 use crate::transport::deployment::DeploymentCheck;
 use crate::transport::redis::{Redis, unchecked};
@@ -49,8 +50,7 @@ const DETECTION_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Configures and starts a [`Consumer`]. Created by [`Consumer::builder`].
 #[must_use = "a builder does nothing until `start` is called"]
 pub struct ConsumerBuilder {
-    coordinator: CoordinatorSettings,
-    redis: Option<ConnectionSettings>,
+    pub(crate) connection: Connection,
     stream: String,
     group: String,
     options: Options,
@@ -64,13 +64,19 @@ pub struct ConsumerBuilder {
 impl Consumer {
     /// Creates a builder. The stream and group are required.
     ///
-    /// Without any address, credential or CA file, the consumer reads the
-    /// [environment](ConsumerBuilder::from_env) when it starts. If that has none either, it uses
-    /// `http://127.0.0.1:8080` and `redis://127.0.0.1:6379`. Otherwise both addresses are required.
+    /// A server whose address is not set is taken from the environment when the consumer starts, as in the
+    /// `app.env` of `rsc init`:
+    ///
+    /// - `RSC_COORDINATOR`, with `RSC_COORDINATOR_CA_FILE`, and `RSC_TOKEN` or `RSC_USER` and `RSC_PASSWORD`.
+    /// - `RSC_REDIS_URL`, with `RSC_REDIS_MODE`, `RSC_REDIS_SENTINEL_MASTER`, `RSC_REDIS_CA_FILE`,
+    ///   `RSC_REDIS_USERNAME`, and `RSC_REDIS_PASSWORD` or `RSC_REDIS_PASSWORD_FILE`.
+    ///
+    /// If you set a server's address, all its variables are ignored. If neither the builder nor the
+    /// environment has an address, a credential or a CA file, the consumer uses `http://127.0.0.1:8080` and
+    /// `redis://127.0.0.1:6379`. Otherwise both addresses are required.
     pub fn builder() -> ConsumerBuilder {
         ConsumerBuilder {
-            coordinator: CoordinatorSettings::default(),
-            redis: None,
+            connection: Connection::default(),
             stream: String::new(),
             group: String::new(),
             options: Options {
@@ -88,36 +94,18 @@ impl Consumer {
 }
 
 impl ConsumerBuilder {
-    /// Creates a builder for the servers that the environment names, as in the `app.env` of `rsc init`.
-    ///
-    /// `RSC_COORDINATOR` is required, and separates several URLs with commas. The coordinator's other
-    /// variables are `RSC_COORDINATOR_CA_FILE`, and `RSC_TOKEN` or `RSC_USER` and `RSC_PASSWORD`. See
-    /// [`ConnectionSettings::from_env`] for those of Redis. If none of these variables is set, this is
-    /// the same as [`Consumer::builder`].
-    ///
-    /// # Errors
-    /// Names the variable that is missing or invalid.
-    pub fn from_env() -> Result<Self, StartError> {
-        if !defaults::has_variables() {
-            return Ok(Consumer::builder());
-        }
-        let builder =
-            ConsumerBuilder { coordinator: CoordinatorSettings::from_env()?, ..Consumer::builder() };
-        Ok(builder.redis(ConnectionSettings::from_env()?))
-    }
-
     /// Adds a coordinator URL, such as `http://127.0.0.1:8080`.
     ///
     /// Call once per instance, in any order. Consumers of a group that have the same URLs prefer the
     /// same instance. They use another one while it fails.
     pub fn coordinator(mut self, url: impl Into<String>) -> Self {
-        self.coordinator.urls.push(url.into());
+        self.connection.options.coordinator.get_or_insert_default().push(url.into());
         self
     }
 
-    /// Sets the credentials for the coordinator, such as [`Credentials::login`]. Default: none.
+    /// Sets the credentials for the coordinator, such as [`Credentials::login`].
     pub fn credentials(mut self, credentials: Credentials) -> Self {
-        self.coordinator.credentials = credentials;
+        self.connection.options.credentials = Some(credentials);
         self
     }
 
@@ -125,7 +113,7 @@ impl ConsumerBuilder {
     ///
     /// The file is read again for every new connection.
     pub fn coordinator_ca_file(mut self, path: impl Into<PathBuf>) -> Self {
-        self.coordinator.ca_file = Some(path.into());
+        self.connection.options.coordinator_ca_file = Some(path.into());
         self
     }
 
@@ -134,14 +122,7 @@ impl ConsumerBuilder {
     ///
     /// Use `rediss://` for TLS.
     pub fn redis(mut self, redis: impl Into<ConnectionSettings>) -> Self {
-        self.redis = Some(redis.into());
-        self
-    }
-
-    /// Says that the addresses are defaults of the caller's, so that a missing server is reported at once.
-    #[doc(hidden)]
-    pub fn addresses_are_default(mut self, are_default: bool) -> Self {
-        self.coordinator.is_default = are_default;
+        self.connection.options.redis_settings = Some(redis.into());
         self
     }
 
@@ -580,15 +561,12 @@ impl ConsumerBuilder {
         let group = GroupKey::new(self.stream.clone(), self.group.clone())?;
         self.options.core.concurrency = self.concurrency.unwrap_or(1);
         self.validate()?;
-        defaults::apply(&mut self.coordinator, &mut self.redis)?;
-        let coordinator = CoordinatorClient::new(&self.coordinator, &self.stream, Some(&self.group))?;
+        let (coordinator_settings, mut settings) = self.connection.resolve()?;
+        let coordinator = CoordinatorClient::new(&coordinator_settings, &self.stream, Some(&self.group))?;
         let will = self
             .wants_will
-            .then(|| WillConnector::new(&self.coordinator, self.share_will.take()))
+            .then(|| WillConnector::new(&coordinator_settings, self.share_will.take()))
             .transpose()?;
-        let Some(mut settings) = self.redis.take() else {
-            return Err(StartError::invalid_setting("redis", "a Redis URL is required"));
-        };
         // One connection per node is reserved for reads.
         settings.connections = settings.connections.min(self.options.max_connections - 1);
         if settings.client_name == ConnectionSettings::new("").client_name {

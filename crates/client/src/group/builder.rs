@@ -8,10 +8,10 @@ use rsc_protocol::GroupKey;
 
 use super::Group;
 use crate::clock::MAX_DURATION;
+use crate::connection::Connection;
 use crate::credentials::Credentials;
 use crate::error::StartError;
-use crate::transport::coordinator::{CoordinatorClient, CoordinatorSettings};
-use crate::transport::defaults;
+use crate::transport::coordinator::CoordinatorClient;
 
 /// Configures a [`Group`]. Created by [`Group::builder`].
 ///
@@ -19,7 +19,7 @@ use crate::transport::defaults;
 #[derive(Clone)]
 #[must_use]
 pub struct GroupBuilder {
-    coordinator: CoordinatorSettings,
+    pub(crate) connection: Connection,
     stream: String,
     group: String,
     timeout: Duration,
@@ -38,7 +38,7 @@ impl fmt::Debug for GroupBuilder {
 impl Default for GroupBuilder {
     fn default() -> Self {
         GroupBuilder {
-            coordinator: CoordinatorSettings::default(),
+            connection: Connection::default(),
             stream: String::new(),
             group: String::new(),
             timeout: Duration::from_secs(10),
@@ -47,41 +47,21 @@ impl Default for GroupBuilder {
 }
 
 impl GroupBuilder {
-    /// Creates a builder for the coordinators that the environment names, like
-    /// [`ConsumerBuilder::from_env`](crate::consumer::ConsumerBuilder::from_env). It needs no Redis
-    /// variables.
-    ///
-    /// # Errors
-    /// Names the variable that is missing or invalid.
-    pub fn from_env() -> Result<Self, StartError> {
-        if !defaults::has_variables() {
-            return Ok(Self::default());
-        }
-        Ok(GroupBuilder { coordinator: CoordinatorSettings::from_env()?, ..Self::default() })
-    }
-
     /// Adds a coordinator URL, such as `http://127.0.0.1:8080`. Call once per instance, in any order.
     pub fn coordinator(mut self, url: impl Into<String>) -> Self {
-        self.coordinator.urls.push(url.into());
+        self.connection.options.coordinator.get_or_insert_default().push(url.into());
         self
     }
 
     /// Sets the PEM file of CAs trusted for `https://` coordinators. Default: the system roots.
     pub fn coordinator_ca_file(mut self, path: impl Into<PathBuf>) -> Self {
-        self.coordinator.ca_file = Some(path.into());
+        self.connection.options.coordinator_ca_file = Some(path.into());
         self
     }
 
-    /// Sets the credentials of a user with the `KEYS` role. Default: none.
+    /// Sets the credentials of a user with the `KEYS` role.
     pub fn credentials(mut self, credentials: Credentials) -> Self {
-        self.coordinator.credentials = credentials;
-        self
-    }
-
-    /// Says that the addresses are defaults of the caller's, so that a missing server is reported at once.
-    #[doc(hidden)]
-    pub fn addresses_are_default(mut self, are_default: bool) -> Self {
-        self.coordinator.is_default = are_default;
+        self.connection.options.credentials = Some(credentials);
         self
     }
 
@@ -110,13 +90,13 @@ impl GroupBuilder {
     ///
     /// # Errors
     /// Fails if a name, a URL or a file is invalid.
-    pub fn build(mut self) -> Result<Group, StartError> {
-        defaults::apply_to_coordinator(&mut self.coordinator)?;
+    pub fn build(self) -> Result<Group, StartError> {
+        let settings = self.connection.resolve_coordinator()?;
         let name = GroupKey::new(self.stream.as_str(), self.group.as_str())?;
         if self.timeout.is_zero() {
             return Err(StartError::invalid_setting("timeout", "must be greater than zero"));
         }
-        let coordinator = CoordinatorClient::new(&self.coordinator, &self.stream, Some(&self.group))?;
+        let coordinator = CoordinatorClient::new(&settings, &self.stream, Some(&self.group))?;
         Ok(Group { coordinator, name, timeout: self.timeout })
     }
 }

@@ -1,10 +1,10 @@
 //! Asks how one key of a consumer group is doing, and acts on it.
 //!
 //! ```no_run
-//! use rsc_client::group::{GroupBuilder, KeyState, SkipOptions};
+//! use rsc_client::group::{Group, KeyState, SkipOptions};
 //!
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
-//! let group = GroupBuilder::from_env()?.stream("webhook-events").group("dispatch").build()?;
+//! let group = Group::builder().stream("webhook-events").group("dispatch").build()?;
 //! if group.key_status("acme").await?.state == KeyState::Failing {
 //!     group.skip("acme", SkipOptions { backlog: true, ..SkipOptions::default() }).await?;
 //! }
@@ -85,7 +85,7 @@ struct Plan<T> {
 }
 
 impl Group {
-    /// Creates a builder. To read the environment, use [`GroupBuilder::from_env`].
+    /// Creates a builder. The stream and group are required.
     pub fn builder() -> GroupBuilder {
         GroupBuilder::default()
     }

@@ -15,11 +15,12 @@ use super::shared::Shared;
 use super::startup;
 use super::{Handle, Producer, refresh, sender};
 use crate::clock::MAX_DURATION;
+use crate::connection::{Connection, CoordinatorSettings};
 use crate::credentials::Credentials;
 use crate::error::StartError;
 use crate::state::ProducerSettings;
 use crate::transport::connections::{Connections, Registry};
-use crate::transport::coordinator::{CoordinatorClient, CoordinatorSettings};
+use crate::transport::coordinator::CoordinatorClient;
 use crate::transport::defaults;
 use crate::transport::deployment::DeploymentCheck;
 use crate::transport::redis::{Redis, unchecked};
@@ -36,8 +37,7 @@ static CONNECTIONS: Registry<ConnectionSettings, Connections> = Registry::new();
 #[derive(Clone)]
 #[must_use]
 pub struct ProducerBuilder {
-    pub(super) coordinator: CoordinatorSettings,
-    redis: Option<ConnectionSettings>,
+    pub(crate) connection: Connection,
     stream: String,
     group: Option<String>,
     routing: ProducerSettings,
@@ -58,8 +58,7 @@ impl std::fmt::Debug for ProducerBuilder {
 impl Default for ProducerBuilder {
     fn default() -> Self {
         ProducerBuilder {
-            coordinator: CoordinatorSettings::default(),
-            redis: None,
+            connection: Connection::default(),
             stream: String::new(),
             group: None,
             routing: ProducerSettings::default(),
@@ -70,25 +69,12 @@ impl Default for ProducerBuilder {
 }
 
 impl ProducerBuilder {
-    /// Creates a builder for the servers that the environment names, like
-    /// [`ConsumerBuilder::from_env`](crate::consumer::ConsumerBuilder::from_env).
-    ///
-    /// # Errors
-    /// Names the variable that is missing or invalid.
-    pub fn from_env() -> Result<Self, StartError> {
-        if !defaults::has_variables() {
-            return Ok(Self::default());
-        }
-        let builder = ProducerBuilder { coordinator: CoordinatorSettings::from_env()?, ..Self::default() };
-        Ok(builder.redis(ConnectionSettings::from_env()?))
-    }
-
     /// Adds a coordinator URL, such as `http://127.0.0.1:8080`.
     ///
     /// Call once per instance, in any order. The producer prefers one of them, and uses another one
     /// while it fails.
     pub fn coordinator(mut self, url: impl Into<String>) -> Self {
-        self.coordinator.urls.push(url.into());
+        self.connection.options.coordinator.get_or_insert_default().push(url.into());
         self
     }
 
@@ -96,13 +82,13 @@ impl ProducerBuilder {
     ///
     /// The file is read again for every new connection.
     pub fn coordinator_ca_file(mut self, path: impl Into<PathBuf>) -> Self {
-        self.coordinator.ca_file = Some(path.into());
+        self.connection.options.coordinator_ca_file = Some(path.into());
         self
     }
 
-    /// Sets the credentials for the coordinator, such as [`Credentials::login`]. Default: none.
+    /// Sets the credentials for the coordinator, such as [`Credentials::login`].
     pub fn credentials(mut self, credentials: Credentials) -> Self {
-        self.coordinator.credentials = credentials;
+        self.connection.options.credentials = Some(credentials);
         self
     }
 
@@ -111,14 +97,7 @@ impl ProducerBuilder {
     ///
     /// Use `rediss://` for TLS.
     pub fn redis(mut self, redis: impl Into<ConnectionSettings>) -> Self {
-        self.redis = Some(redis.into());
-        self
-    }
-
-    /// Says that the addresses are defaults of the caller's, so that a missing server is reported at once.
-    #[doc(hidden)]
-    pub fn addresses_are_default(mut self, are_default: bool) -> Self {
-        self.coordinator.is_default = are_default;
+        self.connection.options.redis_settings = Some(redis.into());
         self
     }
 
@@ -167,18 +146,16 @@ impl ProducerBuilder {
         self
     }
 
-    /// Checks the settings that concern no stream, and returns those for Redis.
-    pub(super) fn check_settings(&self) -> Result<ConnectionSettings, StartError> {
-        let Some(mut settings) = self.redis.clone() else {
-            return Err(StartError::invalid_setting("redis", "a Redis URL is required"));
-        };
+    /// Checks the settings that concern no stream, and returns those for the coordinator and for Redis.
+    pub(super) fn check_settings(&self) -> Result<(CoordinatorSettings, ConnectionSettings), StartError> {
+        let (coordinator, mut settings) = self.connection.resolve()?;
         if settings.client_name == ConnectionSettings::new("").client_name {
             "rsc-producer".clone_into(&mut settings.client_name);
         }
         if self.routing.publish_timeout.is_zero() {
             return Err(StartError::invalid_setting("publish_timeout", "must be greater than zero"));
         }
-        Ok(settings)
+        Ok((coordinator, settings))
     }
 
     /// Returns the connections of the process's producers with these `settings`, and a client for them.
@@ -203,16 +180,15 @@ impl ProducerBuilder {
     /// the coordinator rejects the request (unknown stream or missing permission), or the two belong to
     /// different deployments. It also fails if the producer uses the default addresses and a server does
     /// not answer there.
-    pub async fn start(mut self) -> Result<Producer, StartError> {
-        defaults::apply(&mut self.coordinator, &mut self.redis)?;
+    pub async fn start(self) -> Result<Producer, StartError> {
         let stream = self.stream.as_str();
         let group = self.group.as_deref();
         check_stream_prefix(stream)?;
         if let Some(group) = group {
             GroupKey::new(stream, group)?;
         }
-        let settings = self.check_settings()?;
-        let coordinator = CoordinatorClient::new(&self.coordinator, stream, group)?;
+        let (coordinator, settings) = self.check_settings()?;
+        let coordinator = CoordinatorClient::new(&coordinator, stream, group)?;
         let (redis, connections) = self.share_connections(&settings)?;
         defaults::check(&coordinator, &redis).await?;
         let routing = ProducerSettings { seed: rand::random(), ..self.routing };

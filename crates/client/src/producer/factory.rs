@@ -29,8 +29,8 @@ impl ProducerFactory {
     /// # Errors
     /// Fails if a setting is invalid.
     pub fn new(builder: ProducerBuilder) -> Result<Self, StartError> {
-        let redis = builder.check_settings()?;
-        let coordinator = CoordinatorClient::new(&builder.coordinator, ANY_STREAM, None)?;
+        let (coordinator, redis) = builder.check_settings()?;
+        let coordinator = CoordinatorClient::new(&coordinator, ANY_STREAM, None)?;
         builder.share_connections(&redis)?;
         Ok(ProducerFactory { builder, redis, coordinator })
     }

@@ -1,7 +1,5 @@
 //! The HTTP client for heartbeats, producer routing and the calls on a key (protocol: "HTTP API").
 
-use std::env::{self, VarError};
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -20,45 +18,13 @@ use url::Url;
 use super::affinity::Affinity;
 use super::defaults;
 use super::tokens::{self, Renewal, Token, TokenCache};
+use crate::connection::CoordinatorSettings;
 use crate::credentials::{Credentials, Kind};
-use crate::error::{RequestError, StartError, create_command};
-use crate::http::{self, Decoded, ErrorResponse, NoSuccess, Probe};
+use crate::error::{RequestError, SettingProblem, StartError, create_command};
+use crate::http::{self, Decoded, ErrorResponse, NoSuccess, Probe, TransportError};
 
 /// The pause before a [`GroupRequest`] goes to an instance that has already failed it.
 const REPEAT_DELAY: Duration = Duration::from_millis(500);
-
-#[derive(Clone, Default)]
-pub(crate) struct CoordinatorSettings {
-    pub(crate) urls: Vec<String>,
-    pub(crate) credentials: Credentials,
-    pub(crate) ca_file: Option<PathBuf>,
-    /// Whether the application has given no address, so that the client uses the [`defaults`].
-    pub(crate) is_default: bool,
-}
-
-impl CoordinatorSettings {
-    /// Reads the variables that [`crate::consumer::ConsumerBuilder::from_env`] describes.
-    pub(crate) fn from_env() -> Result<Self, StartError> {
-        let required = |name| variable(name)?.ok_or(StartError::invalid_setting(name, "must be set"));
-        let urls = required("RSC_COORDINATOR")?.split(',').map(str::to_owned).collect();
-        let credentials = match (variable("RSC_TOKEN")?, variable("RSC_USER")?) {
-            (Some(token), _) => Credentials::token(token),
-            (None, Some(user)) => Credentials::login(user, required("RSC_PASSWORD")?),
-            (None, None) => Credentials::default(),
-        };
-        let ca_file = variable("RSC_COORDINATOR_CA_FILE")?.map(PathBuf::from);
-        Ok(CoordinatorSettings { urls, credentials, ca_file, is_default: false })
-    }
-}
-
-/// Returns the value of an environment variable, unless it is unset or empty.
-fn variable(name: &'static str) -> Result<Option<String>, StartError> {
-    match env::var(name) {
-        Ok(value) if !value.is_empty() => Ok(Some(value)),
-        Ok(_) | Err(VarError::NotPresent) => Ok(None),
-        Err(VarError::NotUnicode(_)) => Err(StartError::invalid_setting(name, "must be UTF-8 text")),
-    }
-}
 
 /// A client for one stream or group. After a transport or server error, it switches to the next
 /// instance. It returns to a preferred instance once that is ready again.
@@ -71,6 +37,8 @@ pub(crate) struct CoordinatorClient {
     credentials: Credentials,
     tokens: TokenCache,
     is_default: bool,
+    /// The settings that a hint about an unknown CA names.
+    trust_settings: Arc<str>,
 }
 
 pub(crate) enum RoutingResponse {
@@ -99,7 +67,7 @@ const WRONG_PASSWORD: &str = "check the client's user name and password";
 const FIXED_TOKEN: &str = "a fixed token cannot be renewed, so use a user name and password, or a token file";
 
 impl CoordinatorClient {
-    /// Validates the settings and creates a client without connecting.
+    /// Loads the files that the settings name, and creates a client without connecting.
     pub(crate) fn new(
         settings: &CoordinatorSettings,
         stream: &str,
@@ -111,20 +79,11 @@ impl CoordinatorClient {
                 return Err(StartError::invalid_setting(setting, "must not be `.` or `..`"));
             }
         }
-        match &settings.credentials.0 {
-            Kind::Bearer(token) if !tokens::is_well_formed(token) => {
-                let reason = "must be non-empty printable ASCII without spaces";
-                return Err(StartError::invalid_setting("credentials", reason));
-            }
-            Kind::File(path) => drop(tokens::read_file(path).map_err(StartError::TokenFile)?),
-            _ => {}
+        if let Kind::File(path) = &settings.credentials.0 {
+            let invalid = |error| SettingProblem::Token(error).of(settings.style.option("token_file"));
+            tokens::read_file(path).map_err(invalid)?;
         }
-        if settings.urls.is_empty() {
-            return Err(StartError::invalid_setting("coordinator", "a coordinator URL is required"));
-        }
-        let urls = settings.urls.iter().map(|url| http::parse_base_url(url));
-        let urls = urls.collect::<Result<Vec<_>, _>>().map_err(StartError::CoordinatorUrl)?;
-        let client = client_builder(&urls, settings)?
+        let client = client_builder(settings)?
             .user_agent(concat!("redis-stream-coordinator-client/", env!("CARGO_PKG_VERSION")))
             .build()
             .map_err(|error| StartError::HttpClient(error.into()))?;
@@ -133,10 +92,11 @@ impl CoordinatorClient {
             client,
             stream: stream.to_owned(),
             group: group.map(str::to_owned),
-            affinity: Arc::new(Affinity::new(urls, stream, group, Instant::now())),
+            affinity: Arc::new(Affinity::new(settings.urls.clone(), stream, group, Instant::now())),
             credentials,
             tokens: TokenCache::new(),
             is_default: settings.is_default,
+            trust_settings: settings.trust_settings().into(),
         })
     }
 
@@ -482,7 +442,8 @@ impl CoordinatorClient {
     fn on_transport_error(&self, instance: usize, error: reqwest::Error) -> RequestError {
         self.affinity.record_foreign_status(instance, None);
         self.affinity.fail_over(instance, Instant::now());
-        RequestError::Transport { url: http::redact(self.affinity.url(instance)), cause: error.into() }
+        let cause = TransportError::from(error).with_trust_settings(Arc::clone(&self.trust_settings));
+        RequestError::Transport { url: http::redact(self.affinity.url(instance)), cause }
     }
 }
 
@@ -510,13 +471,14 @@ fn with_token(request: RequestBuilder, token: Option<&str>) -> RequestBuilder {
 }
 
 #[cfg(feature = "https")]
-fn client_builder(urls: &[Url], settings: &CoordinatorSettings) -> Result<ClientBuilder, StartError> {
-    http::client_builder(urls, settings.ca_file.as_deref()).map_err(StartError::CoordinatorTls)
+fn client_builder(settings: &CoordinatorSettings) -> Result<ClientBuilder, StartError> {
+    http::client_builder(&settings.urls, settings.ca_file.as_deref())
+        .map_err(|error| settings.ca_file_error(error))
 }
 
 #[cfg(not(feature = "https"))]
-fn client_builder(urls: &[Url], settings: &CoordinatorSettings) -> Result<ClientBuilder, StartError> {
-    if http::uses_tls(urls) || settings.ca_file.is_some() {
+fn client_builder(settings: &CoordinatorSettings) -> Result<ClientBuilder, StartError> {
+    if http::uses_tls(&settings.urls) {
         let reason = "TLS requires the `https` feature of redis-stream-coordinator-client";
         return Err(StartError::invalid_setting("coordinator", reason));
     }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use ::redis::{Cmd, Script, from_redis_value};
 use rsc_protocol::backoff::Backoff;
-use rsc_redis::{CommandError, ErrorDetail, Hint, RedisClientError, SettingNameStyle, unexpected};
+use rsc_redis::{CommandError, ErrorDetail, Hint, RedisClientError, SettingNames, unexpected};
 
 use super::redis::Redis;
 
@@ -182,7 +182,7 @@ impl fmt::Display for Denial {
         if self.missing.iter().all(|command| command.is_unknown) {
             return Ok(());
         }
-        write!(formatter, "; {}", Hint::GrantPermission.render(SettingNameStyle::default()))
+        write!(formatter, "; {}", Hint::GrantPermission.render(SettingNames::default()))
     }
 }
 

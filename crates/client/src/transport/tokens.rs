@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use crate::clock::Clock;
-use crate::credentials::Provider;
+use crate::credentials::{Provider, is_well_formed};
 use crate::error::{RequestError, TokenError};
 
 /// How often a token of unknown lifetime is fetched again.
@@ -119,11 +119,6 @@ impl TokenCache {
             }
         }
     }
-}
-
-/// Whether `token` can be sent in an HTTP header.
-pub(super) fn is_well_formed(token: &str) -> bool {
-    !token.is_empty() && token.bytes().all(|byte| byte.is_ascii_graphic())
 }
 
 fn parse(text: &str) -> Result<Token, TokenError> {

@@ -18,8 +18,8 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
 use url::{Position, Url};
 
-use super::coordinator::CoordinatorSettings;
 use super::will_socket::{ResetGuard, ShareSocket, WillSocket};
+use crate::connection::CoordinatorSettings;
 use crate::error::StartError;
 use crate::http::{self, Decoded, NoSuccess};
 
@@ -64,9 +64,9 @@ impl WillConnector {
         settings: &CoordinatorSettings,
         share: Option<Arc<ShareSocket>>,
     ) -> Result<Self, StartError> {
-        let urls: Vec<Url> = settings.urls.iter().filter_map(|url| url.parse().ok()).collect();
-        let config = http::uses_tls(&urls).then(|| http::tls_config(&urls, settings.ca_file.as_deref()));
-        let config = config.transpose().map_err(StartError::CoordinatorTls)?;
+        let CoordinatorSettings { urls, ca_file, .. } = settings;
+        let config = http::uses_tls(urls).then(|| http::tls_config(urls, ca_file.as_deref()));
+        let config = config.transpose().map_err(|error| settings.ca_file_error(error))?;
         Ok(WillConnector { tls: config.map(|config| Arc::new(config).into()), share })
     }
 

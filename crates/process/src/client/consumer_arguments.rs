@@ -3,11 +3,13 @@
 use std::time::Duration;
 
 use bytesize::ByteSize;
-use clap::{Args, ValueEnum};
-use rsc_client::consumer::{AckMode, Consumer, ConsumerBuilder, Order};
+use clap::Args;
+use clap::builder::PossibleValue;
+use rsc_client::consumer::ConsumerBuilder;
+use rsc_client::options::ClientOptions;
 
-use crate::args::UsageError;
-use crate::connection::ConnectionArguments;
+use super::{byte_count, start_error};
+use crate::connection::{ConnectionArguments, command};
 
 /// The heading of the flags for consuming in grouped help.
 pub const CONSUMING: &str = "Consuming";
@@ -18,8 +20,8 @@ const TUNING: &str = "Tuning";
 #[derive(Args, Clone, Debug)]
 pub struct ConsumerArguments {
     /// Which messages are handled one at a time, in order
-    #[arg(long, value_enum, default_value_t = OrderArg::Key, help_heading = CONSUMING)]
-    order: OrderArg,
+    #[arg(long, value_parser = orders(), default_value = "key", help_heading = CONSUMING)]
+    order: String,
     /// Field with the key of the messages that other producers, such as Debezium, write without one
     /// [default: such messages keep shard order]
     #[arg(long, value_name = "NAME", help_heading = CONSUMING)]
@@ -46,7 +48,7 @@ pub struct ConsumerArguments {
     /// After a crash, keep the shards until the lease ends, as the sidecar always does; use it if a
     /// handler's work can outlive the process
     #[arg(long, help_heading = CONSUMING)]
-    pub no_will: bool,
+    no_will: bool,
     /// Give up order: move a message to STREAM:GROUP:dlq after failing for this long, such as 1h
     /// [default: no limit]
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration, help_heading = FAILURES)]
@@ -71,8 +73,8 @@ pub struct ConsumerArguments {
     #[arg(long, value_name = "N", default_value_t = 512, help_heading = TUNING)]
     max_connections: usize,
     /// How messages are acknowledged
-    #[arg(long, value_enum, default_value_t = AckModeArg::Xack, help_heading = TUNING)]
-    ack_mode: AckModeArg,
+    #[arg(long, value_parser = ack_modes(), default_value = "xack", help_heading = TUNING)]
+    ack_mode: String,
     /// Time after which a running handler is logged as slow
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = humantime::parse_duration, help_heading = TUNING)]
     stalled_after: Duration,
@@ -81,22 +83,19 @@ pub struct ConsumerArguments {
     pub command_timeout: Duration,
 }
 
-#[derive(Clone, Copy, Debug, ValueEnum)]
-enum OrderArg {
-    /// Messages with the same key; messages without a key keep shard order
-    Key,
-    /// All messages of a shard
-    Shard,
+fn orders() -> [PossibleValue; 2] {
+    [
+        PossibleValue::new("key").help("Messages with the same key; messages without a key keep shard order"),
+        PossibleValue::new("shard").help("All messages of a shard"),
+    ]
 }
 
-#[derive(Clone, Copy, Debug, ValueEnum)]
-enum AckModeArg {
-    /// Keep the message in the stream
-    Xack,
-    /// Like xackdel if the server supports it, otherwise like xack
-    Auto,
-    /// Delete the message once every group has acknowledged it
-    Xackdel,
+fn ack_modes() -> [PossibleValue; 3] {
+    [
+        PossibleValue::new("xack").help("Keep the message in the stream"),
+        PossibleValue::new("auto").help("Like xackdel if the server supports it, otherwise like xack"),
+        PossibleValue::new("xackdel").help("Delete the message once every group has acknowledged it"),
+    ]
 }
 
 impl ConsumerArguments {
@@ -105,59 +104,30 @@ impl ConsumerArguments {
         &self,
         connection: &ConnectionArguments,
         client_name: &str,
-    ) -> Result<ConsumerBuilder, UsageError> {
-        let mut builder = Consumer::builder()
-            .redis(connection.redis(client_name)?)
-            .credentials(connection.credentials()?)
-            .order(match self.order {
-                OrderArg::Key => Order::Key,
-                OrderArg::Shard => Order::Shard,
-            })
-            .max_buffer_bytes(usize::try_from(self.max_buffer_bytes.as_u64()).unwrap_or(usize::MAX))
-            .max_connections(self.max_connections)
-            .handler_timeout(self.handler_timeout)
-            .retry_delay(self.retry_delay)
-            .max_retry_delay(self.max_retry_delay)
-            .stalled_after(self.stalled_after)
-            .command_timeout(self.command_timeout)
-            .ack_mode(match self.ack_mode {
-                AckModeArg::Auto => AckMode::Auto,
-                AckModeArg::Xack => AckMode::Xack,
-                AckModeArg::Xackdel => AckMode::XackDel,
-            });
-        for url in &connection.coordinator.coordinators {
-            builder = builder.coordinator(url);
-        }
-        if let Some(path) = &connection.coordinator.coordinator_ca_file {
-            builder = builder.coordinator_ca_file(path);
-        }
-        if self.no_will {
-            builder = builder.without_will();
-        }
-        if let Some(id) = &self.member_id {
-            builder = builder.member_id(id);
-        }
-        if let Some(name) = &self.key_field {
-            builder = builder.key_field(name);
-        }
-        if let Some(separator) = &self.tenant_separator {
-            builder = builder.tenant_separator(separator);
-        }
-        if let Some(messages) = self.read_ahead {
-            builder = builder.read_ahead(messages);
-        }
-        if let Some(duration) = self.drain_timeout {
-            builder = builder.drain_timeout(duration);
-        }
-        if let Some(duration) = self.handoff_wait {
-            builder = builder.handoff_wait(duration);
-        }
-        if let Some(duration) = self.retry_for {
-            builder = builder.retry_for(duration);
-        }
-        if let Some(max_deliveries) = self.max_deliveries {
-            builder = builder.max_deliveries(max_deliveries);
-        }
-        Ok(builder)
+    ) -> anyhow::Result<ConsumerBuilder> {
+        let flags = self.clone();
+        let options = ClientOptions {
+            connection: connection.options(),
+            order: Some(flags.order),
+            key_field: flags.key_field,
+            tenant_separator: flags.tenant_separator,
+            handler_timeout: Some(flags.handler_timeout),
+            drain_timeout: flags.drain_timeout,
+            handoff_wait: flags.handoff_wait,
+            member_id: flags.member_id,
+            will: Some(!flags.no_will),
+            retry_for: flags.retry_for,
+            max_deliveries: flags.max_deliveries,
+            retry_delay: Some(flags.retry_delay),
+            max_retry_delay: Some(flags.max_retry_delay),
+            read_ahead: flags.read_ahead,
+            max_buffer_bytes: Some(byte_count(flags.max_buffer_bytes)),
+            max_connections: Some(flags.max_connections),
+            ack_mode: Some(flags.ack_mode),
+            stalled_after: Some(flags.stalled_after),
+            command_timeout: Some(flags.command_timeout),
+            ..ClientOptions::default()
+        };
+        options.consumer(command(Some(client_name))).map_err(start_error)
     }
 }

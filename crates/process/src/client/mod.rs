@@ -12,7 +12,8 @@ pub mod status;
 use std::process::ExitCode;
 
 use anyhow::Context;
-use rsc_client::StartError;
+use bytesize::ByteSize;
+use rsc_client::{NameStyle, StartError};
 use tokio::runtime::Builder;
 
 use crate::args::UsageError;
@@ -53,19 +54,14 @@ pub fn block_on_runtime(
 
 /// Converts a startup error, naming the CLI flag instead of the builder method.
 pub fn start_error(error: StartError) -> anyhow::Error {
-    let message = match error {
-        StartError::InvalidSetting { setting, reason } => {
-            let flag = match setting {
-                "credentials" => "token",
-                "redis" => "redis-url",
-                setting => &setting.replace('_', "-"),
-            };
-            format!("--{flag}: {reason}")
+    match error {
+        StartError::InvalidSetting { .. } | StartError::Connection { .. } => {
+            UsageError::new(error.describe(NameStyle::Flags)).into()
         }
-        StartError::CoordinatorUrl(error) => format!("--coordinator: {error}"),
-        StartError::CoordinatorTls(error) => format!("--coordinator-ca-file: {error}"),
-        StartError::TokenFile(error) => format!("--token-file: {error}"),
-        other => return other.into(),
-    };
-    UsageError::new(message).into()
+        other => other.into(),
+    }
+}
+
+fn byte_count(size: ByteSize) -> usize {
+    usize::try_from(size.as_u64()).unwrap_or(usize::MAX)
 }

@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use bytesize::ByteSize;
 use clap::Args;
-use rsc_client::producer::{Producer, ProducerBuilder};
+use rsc_client::options::ClientOptions;
+use rsc_client::producer::ProducerBuilder;
 
-use crate::args::UsageError;
-use crate::connection::ConnectionArguments;
+use super::byte_count;
+use crate::connection::{ConnectionArguments, command};
 
 /// The flags that configure a producer.
 #[derive(Args, Clone, Debug)]
@@ -22,24 +23,13 @@ pub struct ProducerArguments {
 
 impl ProducerArguments {
     /// Returns a builder without a stream. `client_name` appears in `CLIENT LIST`.
-    pub fn builder(
-        &self,
-        connection: &ConnectionArguments,
-        client_name: &str,
-    ) -> Result<ProducerBuilder, UsageError> {
-        let mut builder = Producer::builder()
-            .redis(connection.redis(client_name)?)
-            .credentials(connection.credentials()?)
-            .publish_timeout(self.publish_timeout);
-        for url in &connection.coordinator.coordinators {
-            builder = builder.coordinator(url);
-        }
-        if let Some(path) = &connection.coordinator.coordinator_ca_file {
-            builder = builder.coordinator_ca_file(path);
-        }
-        if let Some(size) = self.max_message_size {
-            builder = builder.max_message_size(usize::try_from(size.as_u64()).unwrap_or(usize::MAX));
-        }
-        Ok(builder)
+    pub fn builder(&self, connection: &ConnectionArguments, client_name: &str) -> ProducerBuilder {
+        let options = ClientOptions {
+            connection: connection.options(),
+            publish_timeout: Some(self.publish_timeout),
+            max_message_size: self.max_message_size.map(byte_count),
+            ..ClientOptions::default()
+        };
+        options.producer(command(Some(client_name)))
     }
 }

@@ -3,7 +3,6 @@
 pub(crate) mod address;
 mod ca_file;
 mod client_certificate;
-pub(crate) mod environment;
 pub(crate) mod login;
 pub(crate) mod settings;
 pub(crate) mod tls;

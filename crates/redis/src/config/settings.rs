@@ -9,7 +9,7 @@ use super::address::{Endpoint, NodeMappings};
 use super::login::{Login, Password, read_password};
 use super::tls::{Tls, TlsSettings};
 use super::url::RedisUrl;
-use crate::error::{InvalidValue, Setting, SettingNameStyle, SettingsError};
+use crate::error::{InvalidValue, Setting, SettingNames, SettingsError};
 
 /// The kind of Redis deployment.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -59,7 +59,7 @@ pub struct ConnectionSettings {
     /// Lua scripts to preload when connecting to a data server.
     pub scripts: Vec<&'static str>,
     /// How errors spell setting names.
-    pub name_style: SettingNameStyle,
+    pub names: SettingNames,
 }
 
 impl<T: Into<String>> From<T> for ConnectionSettings {
@@ -85,7 +85,7 @@ impl ConnectionSettings {
             connect_timeout: Duration::from_secs(1),
             connections: 1,
             scripts: Vec::new(),
-            name_style: SettingNameStyle::default(),
+            names: SettingNames::default(),
         }
     }
 
@@ -116,7 +116,7 @@ impl ConnectionSettings {
         let invalid_urls = |problem| self.invalid(Setting::Urls, problem);
         let urls = self.parse_urls().map_err(invalid_urls)?;
         let tls = TlsSettings { insecure: self.skips_verification(), ..self.tls.clone() };
-        let tls = urls.iter().any(RedisUrl::is_tls).then(|| Tls::new(&tls, self.name_style)).transpose()?;
+        let tls = urls.iter().any(RedisUrl::is_tls).then(|| Tls::new(&tls, self.names)).transpose()?;
         let login = self.login(&urls)?;
         if self.connect_timeout.as_millis() == 0 {
             return Err(self.invalid(Setting::ConnectTimeout, InvalidValue::TooShort));
@@ -153,10 +153,10 @@ impl ConnectionSettings {
         matches!(self.mode, RedisMode::Sentinel { .. })
     }
 
-    /// Creates the error for an invalid setting, in this configuration's name style.
+    /// Creates the error for an invalid setting, with this configuration's names.
     #[must_use]
     pub fn invalid(&self, setting: Setting, problem: InvalidValue) -> SettingsError {
-        SettingsError::Invalid { setting, problem, name_style: self.name_style }
+        SettingsError::Invalid { setting, problem, names: self.names }
     }
 
     /// Returns the login for the data servers.
@@ -179,7 +179,7 @@ impl ConnectionSettings {
             return Err(SettingsError::Requires {
                 setting: Setting::Username,
                 required: Setting::Password,
-                name_style: self.name_style,
+                names: self.names,
             });
         }
         Ok(Login { username, password, database })
@@ -194,7 +194,7 @@ impl ConnectionSettings {
             return Err(SettingsError::Excludes {
                 setting: Setting::PasswordFile,
                 other: Setting::Password,
-                name_style: self.name_style,
+                names: self.names,
             });
         }
         read_password(path).map_err(|error| self.invalid(Setting::PasswordFile, error.into()))?;
@@ -293,7 +293,7 @@ mod tests {
         let large = std::env::current_exe().unwrap();
         for path in ["/nowhere".into(), "/dev/zero".into(), large] {
             let mut settings = ConnectionSettings::new("redis://a");
-            settings.name_style = SettingNameStyle::ConfigKeys;
+            settings.names = SettingNames::CONFIG_KEYS;
             settings.password_file = Some(path);
             assert!(settings.check().unwrap_err().to_string().starts_with("redis.password-file: /"));
             settings.password = Some("secret".into());
@@ -305,7 +305,7 @@ mod tests {
     fn errors_name_the_invalid_setting() {
         let broken = |change: fn(&mut ConnectionSettings)| {
             let mut settings = ConnectionSettings::new("redis://127.0.0.1");
-            settings.name_style = SettingNameStyle::ConfigKeys;
+            settings.names = SettingNames::CONFIG_KEYS;
             change(&mut settings);
             settings.resolve().unwrap_err().to_string()
         };
@@ -356,7 +356,7 @@ mod tests {
                 "redis.tls.ca-file: /nowhere",
             ),
         ] {
-            settings.name_style = SettingNameStyle::ConfigKeys;
+            settings.names = SettingNames::CONFIG_KEYS;
             let error = settings.resolve().unwrap_err().to_string();
             assert!(error.contains(key), "{key}: {error}");
         }

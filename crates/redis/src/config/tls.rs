@@ -21,8 +21,7 @@ use crate::config::address::Address;
 use crate::config::ca_file::CaFile;
 use crate::config::client_certificate::ClientCertificate;
 use crate::error::{
-    Cause, ErrorDetail, Hint, InvalidValue, RedisClientError, Setting, SettingNameStyle, SettingsError,
-    TlsError,
+    Cause, ErrorDetail, Hint, InvalidValue, RedisClientError, Setting, SettingNames, SettingsError, TlsError,
 };
 
 const CHECK_CLIENT_CERTIFICATE: Hint = Hint::Check(&[Setting::CertificateFile, Setting::KeyFile]);
@@ -53,7 +52,7 @@ pub struct TlsSettings {
 pub struct Tls {
     connector: TlsConnector,
     server_name: Option<ServerName<'static>>,
-    name_style: SettingNameStyle,
+    names: SettingNames,
 }
 
 impl fmt::Debug for Tls {
@@ -64,9 +63,9 @@ impl fmt::Debug for Tls {
 
 impl Tls {
     /// Loads the configured files.
-    pub(crate) fn new(settings: &TlsSettings, name_style: SettingNameStyle) -> Result<Self, SettingsError> {
-        let invalid = |setting, problem| SettingsError::Invalid { setting, problem, name_style };
-        let requires = |setting, required| SettingsError::Requires { setting, required, name_style };
+    pub(crate) fn new(settings: &TlsSettings, names: SettingNames) -> Result<Self, SettingsError> {
+        let invalid = |setting, problem| SettingsError::Invalid { setting, problem, names };
+        let requires = |setting, required| SettingsError::Requires { setting, required, names };
         let default_trust = if settings.insecure { Trust::None } else { Trust::System };
         let trust = settings.ca_file.as_deref().map_or(default_trust, Trust::File);
         let builder = config_builder(trust).map_err(|error| invalid(Setting::CaFile, error.into()))?;
@@ -87,7 +86,7 @@ impl Tls {
         }
         let server_name = settings.server_name.clone().map(ServerName::try_from).transpose();
         let server_name = server_name.map_err(|_| invalid(Setting::ServerName, InvalidValue::ServerName))?;
-        Ok(Tls { connector: TlsConnector::from(Arc::new(config)), server_name, name_style })
+        Ok(Tls { connector: TlsConnector::from(Arc::new(config)), server_name, names })
     }
 
     /// Performs the handshake.
@@ -104,7 +103,7 @@ impl Tls {
         self.connector
             .connect(name, socket)
             .await
-            .map_err(|error| handshake_error(error, address, self.name_style))
+            .map_err(|error| handshake_error(error, address, self.names))
     }
 
     /// Detects an alert after the handshake, which is how TLS 1.3 rejects a client certificate.
@@ -118,7 +117,7 @@ impl Tls {
         let (_, alert) = text.split_once("received fatal alert: ")?;
         let alert = alert.chars().take_while(char::is_ascii_alphanumeric).collect();
         let detail = ErrorDetail::at(server, Cause::TlsAlert(alert));
-        Some(detail.hint(CHECK_CLIENT_CERTIFICATE, self.name_style).misconfigured())
+        Some(detail.hint(CHECK_CLIENT_CERTIFICATE, self.names).misconfigured())
     }
 }
 
@@ -167,26 +166,26 @@ impl ServerCertVerifier for AnyCertificate {
 }
 
 /// Classifies TLS protocol errors as permanent and I/O errors as transient.
-fn handshake_error(error: io::Error, address: &Address, style: SettingNameStyle) -> RedisClientError {
+fn handshake_error(error: io::Error, address: &Address, names: SettingNames) -> RedisClientError {
     use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
     let error = Arc::new(error);
     let detail = ErrorDetail::at(address, Cause::TlsHandshake(Arc::clone(&error)));
     let Some(tls_error) = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) else {
         let closed = matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe);
-        return detail.hint(closed.then_some(Hint::CLOSED_DURING_HANDSHAKE), style).unavailable();
+        return detail.hint(closed.then_some(Hint::CLOSED_DURING_HANDSHAKE), names).unavailable();
     };
     let detail = match tls_error {
-        rustls::Error::AlertReceived(_) => detail.hint(CHECK_CLIENT_CERTIFICATE, style),
+        rustls::Error::AlertReceived(_) => detail.hint(CHECK_CLIENT_CERTIFICATE, names),
         // rustls has no variant for this webpki error.
         rustls::Error::InvalidCertificate(reason) if format!("{reason:?}").contains("CaUsedAsEndEntity") => {
             ErrorDetail::at(address, Cause::CaAsServerCertificate)
-                .hint(Hint::Text("give the server a certificate signed by that CA"), style)
-                .hint(Hint::Check(&[Setting::CaFile]), style)
+                .hint(Hint::Text("give the server a certificate signed by that CA"), names)
+                .hint(Hint::Check(&[Setting::CaFile]), names)
         }
         rustls::Error::InvalidCertificate(_) => {
-            detail.hint(Hint::Check(&[Setting::CaFile, Setting::ServerName]), style)
+            detail.hint(Hint::Check(&[Setting::CaFile, Setting::ServerName]), names)
         }
-        _ => detail.hint(Hint::PORT_MAY_LACK_TLS, style),
+        _ => detail.hint(Hint::PORT_MAY_LACK_TLS, names),
     };
     detail.misconfigured()
 }
@@ -269,7 +268,7 @@ mod tests {
     fn explains_ca_certificate_used_by_server() {
         let describe = |reason| {
             let error = io::Error::other(rustls::Error::InvalidCertificate(reason));
-            handshake_error(error, &Address::new("a", 1), SettingNameStyle::ConfigKeys).to_string()
+            handshake_error(error, &Address::new("a", 1), SettingNames::CONFIG_KEYS).to_string()
         };
         let message = describe(CertificateError::Other(OtherError(Arc::new(CaUsedAsEndEntity))));
         assert!(message.contains("CA:TRUE") && !message.contains("CaUsedAsEndEntity"), "{message}");
@@ -281,7 +280,8 @@ mod tests {
     fn reports_path_that_resembles_a_setting_name_unchanged() {
         let settings =
             TlsSettings { ca_file: Some("/etc/redis.tls/ca.pem".into()), ..TlsSettings::default() };
-        let message = Tls::new(&settings, SettingNameStyle::CliFlags).unwrap_err().to_string();
+        let message =
+            Tls::new(&settings, SettingNames::new(crate::NameStyle::Flags)).unwrap_err().to_string();
         assert!(message.starts_with("--redis-ca-file: /etc/redis.tls/ca.pem: "), "{message}");
     }
 }

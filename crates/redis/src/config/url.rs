@@ -266,6 +266,21 @@ impl fmt::Debug for RedisUrl {
     }
 }
 
+/// Splits a comma-separated list of URLs.
+///
+/// Only a comma before a scheme separates, so a password can contain commas.
+#[must_use]
+pub fn split_urls(list: &str) -> Vec<String> {
+    let mut urls: Vec<String> = Vec::new();
+    for part in list.split(',') {
+        match urls.last_mut() {
+            Some(url) if !part.contains("://") => url.extend([",", part]),
+            _ => urls.push(part.trim_start().to_owned()),
+        }
+    }
+    urls
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -350,5 +365,10 @@ mod tests {
         ] {
             assert_eq!(text.parse::<RedisUrl>(), Err(expected), "{text}");
         }
+    }
+
+    #[test]
+    fn splits_only_before_a_scheme() {
+        assert_eq!(split_urls("redis://:a,b@one, redis://two"), ["redis://:a,b@one", "redis://two"]);
     }
 }

@@ -23,7 +23,7 @@ use crate::connection::probe;
 use crate::connection::probe::{CachedProbe, ProbeResult};
 use crate::connection::socket::{self, FirstLine, LastRead, Monitored};
 use crate::dns;
-use crate::error::{Cause, ErrorDetail, Hint, RedisClientError, ServerError, Setting, SettingNameStyle};
+use crate::error::{Cause, ErrorDetail, Hint, RedisClientError, ServerError, Setting, SettingNames};
 use crate::values::text;
 
 /// Send queue capacity. The redis-rs default of 50 is too small when many groups share a
@@ -65,7 +65,7 @@ pub struct Dialer {
     /// Suppresses the warning for failed attempts while the caller reports them itself.
     pub suppress_warnings: Arc<AtomicBool>,
     /// How errors spell setting names.
-    pub name_style: SettingNameStyle,
+    pub names: SettingNames,
     /// A connection that has received nothing for this long is checked before it is used.
     pub(crate) check_after_idle: Duration,
     /// When one of the connections last broke or timed out. The others may have the same fault.
@@ -130,8 +130,7 @@ impl Dialer {
         let first_line = FirstLine::default();
         let opened = self.open(endpoint, &first_line).await;
         // redis-rs takes the refusal of a full server for the reply to `AUTH`, and reports a wrong password.
-        let refusal =
-            first_line.error().map(|message| ServerError::parse(message.to_owned(), self.name_style));
+        let refusal = first_line.error().map(|message| ServerError::parse(message.to_owned(), self.names));
         if let Some(refusal) = refusal.filter(ServerError::is_max_clients) {
             return Err(refusal.with_server(endpoint).into_error());
         }
@@ -167,7 +166,7 @@ impl Dialer {
         };
         Err(match result {
             ProbeResult::Inconclusive => return Ok(()),
-            ProbeResult::Rejected(message) => match ServerError::parse(message, self.name_style) {
+            ProbeResult::Rejected(message) => match ServerError::parse(message, self.names) {
                 error if error.is_max_clients() => error.with_server(endpoint).into_error(),
                 error => ErrorDetail::at(endpoint, Cause::Reply(error)).misconfigured(),
             },
@@ -240,7 +239,7 @@ impl Dialer {
     /// A TLS handshake with a plaintext server also ends in a timeout.
     pub(crate) fn timed_out(&self, server: impl std::fmt::Display, cause: Cause) -> RedisClientError {
         let hint = self.tls.is_some().then_some(Hint::SERVER_IS_SILENT);
-        ErrorDetail::at(server, cause).hint(hint, self.name_style).unavailable()
+        ErrorDetail::at(server, cause).hint(hint, self.names).unavailable()
     }
 
     /// Ignores error replies, because a script that is not loaded is sent on first use.
@@ -348,7 +347,7 @@ impl Dialer {
         // Redis with these commands disabled, but it quotes the command's name.
         let is_generic_error = |reply: &RedisResult<Value>| {
             reply.as_ref().is_err_and(|error| {
-                let error = ServerError::from_redis(error, self.name_style);
+                let error = ServerError::from_redis(error, self.names);
                 error.code == "ERR" && !error.is_max_clients() && !error.message.contains(['\'', '`'])
             })
         };
@@ -448,7 +447,7 @@ impl Dialer {
     /// Classifies a failed connection attempt.
     fn connect_error(&self, error: RedisError, endpoint: &Endpoint) -> RedisClientError {
         if ServerError::is_reply(&error) {
-            let reply = ServerError::from_redis(&error, self.name_style);
+            let reply = ServerError::from_redis(&error, self.names);
             let is_transient =
                 matches!(reply.code.as_str(), "LOADING" | "BUSY" | "MASTERDOWN" | "TRYAGAIN" | "CLUSTERDOWN");
             if is_transient || reply.is_max_clients() {
@@ -471,9 +470,7 @@ impl Dialer {
                     (Endpoint::Tcp(_), Some(_)) => Hint::ClientCertificate,
                     (Endpoint::Unix(_), _) => Hint::Text("it may have reached maxclients"),
                 };
-                ErrorDetail::at(endpoint, Cause::ClosedByPeer(error))
-                    .hint(hint, self.name_style)
-                    .unavailable()
+                ErrorDetail::at(endpoint, Cause::ClosedByPeer(error)).hint(hint, self.names).unavailable()
             }
             _ => ErrorDetail::at(endpoint, Cause::Connect(error)).unavailable(),
         }
@@ -499,7 +496,7 @@ impl Dialer {
     }
 
     fn misconfigured(&self, endpoint: &Endpoint, cause: Cause, hint: Hint) -> RedisClientError {
-        ErrorDetail::at(endpoint, cause).hint(hint, self.name_style).misconfigured()
+        ErrorDetail::at(endpoint, cause).hint(hint, self.names).misconfigured()
     }
 }
 

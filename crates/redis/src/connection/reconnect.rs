@@ -29,7 +29,7 @@ use super::dial::{Dialer, Driver, Established};
 use super::socket::LastRead;
 use crate::config::address::{Address, Endpoint};
 use crate::dns;
-use crate::error::{Cause, CommandError, ErrorDetail, Hint, RedisClientError, ServerError, SettingNameStyle};
+use crate::error::{Cause, CommandError, ErrorDetail, Hint, RedisClientError, ServerError, SettingNames};
 
 /// Commands with less time left are not sent: their timeout would close a shared connection.
 const MIN_SEND_BUDGET: Duration = Duration::from_millis(2);
@@ -248,8 +248,8 @@ impl Connection {
         &self.target
     }
 
-    pub(crate) fn name_style(&self) -> SettingNameStyle {
-        self.dialer.name_style
+    pub(crate) fn names(&self) -> SettingNames {
+        self.dialer.names
     }
 
     pub(crate) fn connect_timeout(&self) -> Duration {
@@ -351,7 +351,7 @@ impl Connection {
     }
 
     fn server_error(&self, active: &Active, error: &RedisError) -> ServerError {
-        let error = ServerError::from_redis(error, self.name_style());
+        let error = ServerError::from_redis(error, self.names());
         // Reconnecting may reach the new master, or log in with a renewed password.
         if error.is_read_only() || error.is_logged_out() {
             self.disconnect(active);
@@ -414,7 +414,7 @@ impl Connection {
             Ok(_) => true,
             Err(error) => {
                 ServerError::is_reply(&error)
-                    && !ServerError::from_redis(&error, self.name_style()).is_logged_out()
+                    && !ServerError::from_redis(&error, self.names()).is_logged_out()
             }
         }
     }
@@ -460,7 +460,7 @@ impl Connection {
         match self.dialer.dial(&endpoint).await {
             Ok(established) => Ok((established, endpoint)),
             Err(RedisClientError::Unavailable(detail)) if matches!(self.target, Target::Master(_)) => {
-                Err(detail.hint(Hint::MapAddress(endpoint.to_string()), self.name_style()).unavailable())
+                Err(detail.hint(Hint::MapAddress(endpoint.to_string()), self.names()).unavailable())
             }
             Err(error) => Err(error),
         }

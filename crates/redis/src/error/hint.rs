@@ -1,105 +1,6 @@
-//! Suggested fixes and the setting names that they refer to.
+//! Suggested fixes.
 
-/// How error messages spell setting names.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum SettingNameStyle {
-    /// Keys of the coordinator's configuration: `redis.urls`.
-    ConfigKeys,
-    /// Flags of `rsc sidecar`, `rsc consume` and `rsc produce`: `--redis-url`.
-    CliFlags,
-    /// Environment variables: `RSC_REDIS_URL`. Like `StructFields` for a setting that has none.
-    Environment,
-    /// Fields of the library API: `ConnectionSettings::urls`.
-    #[default]
-    StructFields,
-    /// Arguments of `RedisSettings` in the Python package: `urls`.
-    PythonArguments,
-    /// Like `PythonArguments`, for a client whose `redis` argument is a plain URL: `redis`.
-    PythonUrl,
-}
-
-/// A setting that an error refers to.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[expect(missing_docs, reason = "the variants are named after the settings")]
-pub enum Setting {
-    Mode,
-    SentinelMaster,
-    Urls,
-    Username,
-    Password,
-    PasswordFile,
-    Database,
-    CaFile,
-    CertificateFile,
-    KeyFile,
-    ServerName,
-    NodeMappings,
-    ConnectTimeout,
-    /// A setting that has only this name.
-    Other(&'static str),
-}
-
-impl Setting {
-    /// Returns the setting's name in `style`.
-    #[must_use]
-    pub fn name(self, style: SettingNameStyle) -> &'static str {
-        let (key, flag, field) = match self {
-            Self::Mode => ("redis.mode", "--redis-mode", "ConnectionSettings::mode"),
-            Self::SentinelMaster => {
-                ("redis.sentinel-master", "--sentinel-master", "RedisMode::Sentinel::master")
-            }
-            Self::Urls => ("redis.urls", "--redis-url", "ConnectionSettings::urls"),
-            Self::Username => ("redis.username", "--redis-username", "ConnectionSettings::username"),
-            Self::Password => ("redis.password", "--redis-password", "ConnectionSettings::password"),
-            Self::PasswordFile => {
-                ("redis.password-file", "--redis-password-file", "ConnectionSettings::password_file")
-            }
-            Self::Database => {
-                ("the database in redis.urls", "the database in --redis-url", "ConnectionSettings::database")
-            }
-            Self::CaFile => ("redis.tls.ca-file", "--redis-ca-file", "TlsSettings::ca_file"),
-            Self::CertificateFile => {
-                ("redis.tls.certificate-file", "--redis-certificate-file", "TlsSettings::certificate_file")
-            }
-            Self::KeyFile => ("redis.tls.key-file", "--redis-key-file", "TlsSettings::key_file"),
-            Self::ServerName => {
-                ("redis.tls.server-name", "the host in --redis-url", "TlsSettings::server_name")
-            }
-            Self::NodeMappings => {
-                ("redis.node-mappings", "the node mappings", "ConnectionSettings::node_mappings")
-            }
-            Self::ConnectTimeout => {
-                ("redis.connect-timeout", "the connect timeout", "ConnectionSettings::connect_timeout")
-            }
-            Self::Other(name) => return name,
-        };
-        match style {
-            SettingNameStyle::ConfigKeys => key,
-            SettingNameStyle::CliFlags => flag,
-            SettingNameStyle::Environment => self.variable().unwrap_or(field),
-            SettingNameStyle::StructFields => field,
-            SettingNameStyle::PythonUrl if self == Self::Urls => "redis",
-            SettingNameStyle::PythonArguments | SettingNameStyle::PythonUrl => match self {
-                Self::SentinelMaster => "sentinel_master",
-                _ => field.rsplit_once("::").map_or(field, |(_, name)| name),
-            },
-        }
-    }
-
-    fn variable(self) -> Option<&'static str> {
-        match self {
-            Self::Mode => Some("RSC_REDIS_MODE"),
-            Self::SentinelMaster => Some("RSC_REDIS_SENTINEL_MASTER"),
-            Self::Urls => Some("RSC_REDIS_URL"),
-            Self::Username => Some("RSC_REDIS_USERNAME"),
-            Self::Password => Some("RSC_REDIS_PASSWORD"),
-            Self::PasswordFile => Some("RSC_REDIS_PASSWORD_FILE"),
-            Self::Database => Some("the database in RSC_REDIS_URL"),
-            Self::CaFile => Some("RSC_REDIS_CA_FILE"),
-            _ => None,
-        }
-    }
-}
+use super::names::{NameStyle, Setting, SettingNames};
 
 /// A suggested fix for an error.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -141,14 +42,10 @@ impl Hint {
     pub(crate) const SERVER_IS_SILENT: Self =
         Self::Text("check that the server responds, and that it accepts TLS on this port");
 
-    /// Formats the hint with setting names in `style`.
+    /// Formats the hint, with these `names` for the settings.
     #[must_use]
-    pub fn render(&self, style: SettingNameStyle) -> String {
-        let name = |setting: Setting| match (setting, style) {
-            // In a sentence, `redis` alone would mean the server.
-            (Setting::Urls, SettingNameStyle::PythonUrl) => "the redis URL",
-            _ => setting.name(style),
-        };
+    pub fn render(&self, names: SettingNames) -> String {
+        let name = |setting| names.in_hint(setting);
         let urls = name(Setting::Urls);
         let mode = name(Setting::Mode);
         match self {
@@ -185,7 +82,7 @@ impl Hint {
                      sentinel or cluster"
                 )
             }
-            Self::GrantPermission if style == SettingNameStyle::ConfigKeys => {
+            Self::GrantPermission if names.style == NameStyle::ConfigKeys => {
                 "grant the missing permission (see docs/operations/redis.md, or run rsc doctor)".to_owned()
             }
             Self::GrantPermission => {

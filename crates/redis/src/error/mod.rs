@@ -4,6 +4,7 @@
 //! The underlying error is a public field instead of `Error::source`, which would print it twice.
 
 mod hint;
+mod names;
 mod server;
 mod settings;
 
@@ -14,7 +15,8 @@ use redis::RedisError;
 use rsc_protocol::instance::describe_shortfall;
 use thiserror::Error;
 
-pub use self::hint::{Hint, Setting, SettingNameStyle};
+pub use self::hint::Hint;
+pub use self::names::{NameStyle, Setting, SettingNames};
 pub use self::server::{KeyHint, ServerError, WrongTypeError};
 pub use self::settings::{InvalidValue, PasswordFileError, SettingsError, TlsError, UrlError};
 use crate::dns::LookupError;
@@ -150,14 +152,14 @@ pub struct ErrorDetail {
     pub server: Option<String>,
     /// Suggested fixes.
     pub hints: Vec<Hint>,
-    name_style: SettingNameStyle,
+    names: SettingNames,
 }
 
 impl ErrorDetail {
     /// Creates a detail without a server or hints.
     #[must_use]
     pub fn new(cause: Cause) -> Self {
-        ErrorDetail { cause, server: None, hints: Vec::new(), name_style: SettingNameStyle::default() }
+        ErrorDetail { cause, server: None, hints: Vec::new(), names: SettingNames::default() }
     }
 
     /// Wraps an error detected by a user of this crate.
@@ -169,9 +171,9 @@ impl ErrorDetail {
         ErrorDetail { server: Some(server.to_string()), ..Self::new(cause) }
     }
 
-    pub(crate) fn hint(mut self, hint: impl Into<Option<Hint>>, name_style: SettingNameStyle) -> Self {
+    pub(crate) fn hint(mut self, hint: impl Into<Option<Hint>>, names: SettingNames) -> Self {
         self.hints.extend(hint.into());
-        ErrorDetail { name_style, ..self }
+        ErrorDetail { names, ..self }
     }
 
     /// Converts to [`RedisClientError::Unavailable`].
@@ -193,7 +195,7 @@ impl fmt::Display for ErrorDetail {
         if let Some(server) = &self.server {
             write!(formatter, " ({server})")?;
         }
-        self.hints.iter().try_for_each(|hint| write!(formatter, "; {}", hint.render(self.name_style)))
+        self.hints.iter().try_for_each(|hint| write!(formatter, "; {}", hint.render(self.names)))
     }
 }
 

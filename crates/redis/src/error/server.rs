@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use redis::{ErrorKind, RedisError};
 
-use super::{Hint, RedisClientError, SettingNameStyle};
+use super::{Hint, RedisClientError, SettingNames};
 
 /// An error reply. `Display` adds the context and a hint to the server's message.
 #[derive(Clone, Debug)]
@@ -19,15 +19,15 @@ pub struct ServerError {
     pub diagnosis: Option<Arc<dyn Error + Send + Sync>>,
     key: Option<Box<str>>,
     server: Option<Box<str>>,
-    name_style: SettingNameStyle,
+    names: SettingNames,
 }
 
 impl ServerError {
     /// Parses the text of an error reply, including one that a script caught with `pcall`.
     #[must_use]
-    pub fn parse(message: String, name_style: SettingNameStyle) -> Self {
+    pub fn parse(message: String, names: SettingNames) -> Self {
         let code = error_code(&message).to_owned();
-        ServerError { code, message, diagnosis: None, key: None, server: None, name_style }
+        ServerError { code, message, diagnosis: None, key: None, server: None, names }
     }
 
     /// Returns whether `error` is an error reply, as opposed to an I/O or parse error.
@@ -35,11 +35,11 @@ impl ServerError {
         matches!(error.kind(), ErrorKind::Server(_) | ErrorKind::Extension)
     }
 
-    pub(crate) fn from_redis(error: &RedisError, name_style: SettingNameStyle) -> Self {
+    pub(crate) fn from_redis(error: &RedisError, names: SettingNames) -> Self {
         let code = error.code().unwrap_or("ERR");
         match error.detail() {
-            Some(detail) => Self::parse(format!("{code} {detail}"), name_style),
-            None => ServerError { code: code.to_owned(), ..Self::parse(error.to_string(), name_style) },
+            Some(detail) => Self::parse(format!("{code} {detail}"), names),
+            None => ServerError { code: code.to_owned(), ..Self::parse(error.to_string(), names) },
         }
     }
 
@@ -187,7 +187,7 @@ impl fmt::Display for ServerError {
         }
         match (&self.diagnosis, self.hint()) {
             (Some(diagnosis), _) => write!(formatter, "; {diagnosis}"),
-            (None, Some(hint)) => write!(formatter, "; {}", hint.render(self.name_style)),
+            (None, Some(hint)) => write!(formatter, "; {}", hint.render(self.names)),
             (None, None) => Ok(()),
         }
     }
@@ -257,7 +257,7 @@ mod tests {
             ("NOREPLICAS Not enough good replicas to write.", no_writes),
             ("-READONLY You can't write against a read only replica.", no_writes),
         ] {
-            let error = ServerError::parse(message.to_owned(), SettingNameStyle::ConfigKeys);
+            let error = ServerError::parse(message.to_owned(), SettingNames::CONFIG_KEYS);
             let actual =
                 (error.is_permission_denied(), error.is_unknown_command(), error.blocks_all_writes());
             assert_eq!(actual, expected, "{message}");
@@ -271,7 +271,7 @@ mod tests {
             ("ERR unknown command `XLEN`, with args beginning with: `a`", Some("XLEN")),
             ("NOPERM No permissions to access a key", None),
         ] {
-            let error = ServerError::parse(message.to_owned(), SettingNameStyle::ConfigKeys);
+            let error = ServerError::parse(message.to_owned(), SettingNames::CONFIG_KEYS);
             assert_eq!(error.unavailable_command().as_deref(), command, "{message}");
         }
     }
@@ -293,13 +293,15 @@ mod tests {
 
     #[test]
     fn appends_hint_in_the_callers_style() {
-        use SettingNameStyle::{CliFlags, ConfigKeys, StructFields};
-        let display = |message: &str, style| ServerError::parse(message.to_owned(), style).to_string();
-        assert_eq!(display("WRONGTYPE x", StructFields), "WRONGTYPE x");
-        assert_eq!(display("NOAUTH x", CliFlags), "NOAUTH x; check --redis-username and --redis-password");
-        assert!(display("READONLY x", StructFields).contains("ConnectionSettings::urls"));
+        use crate::NameStyle::{ConfigKeys, Flags, Rust};
+        let display = |message: &str, style| {
+            ServerError::parse(message.to_owned(), SettingNames::new(style)).to_string()
+        };
+        assert_eq!(display("WRONGTYPE x", Rust), "WRONGTYPE x");
+        assert_eq!(display("NOAUTH x", Flags), "NOAUTH x; check --redis-username and --redis-password");
+        assert!(display("READONLY x", Rust).contains("ConnectionSettings::urls"));
         assert!(display("NOPERM x", ConfigKeys).contains("docs/operations/redis.md"));
-        let for_clients = display("NOPERM x", CliFlags);
+        let for_clients = display("NOPERM x", Flags);
         assert!(for_clients.contains("docs/operations/redis.md") && !for_clients.contains("doctor"));
     }
 }

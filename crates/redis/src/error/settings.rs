@@ -7,18 +7,18 @@ use std::sync::Arc;
 use thiserror::Error;
 use tokio_rustls::rustls;
 
-use super::{Setting, SettingNameStyle};
+use super::{Setting, SettingNames};
 
 /// A failure to create a client.
 #[derive(Clone, Debug, Error)]
 #[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum SettingsError {
-    #[error("{}: {problem}", setting.name(*name_style))]
-    Invalid { setting: Setting, problem: InvalidValue, name_style: SettingNameStyle },
-    #[error("{}: requires {}", setting.name(*name_style), required.name(*name_style))]
-    Requires { setting: Setting, required: Setting, name_style: SettingNameStyle },
-    #[error("{}: cannot be combined with {}", setting.name(*name_style), other.name(*name_style))]
-    Excludes { setting: Setting, other: Setting, name_style: SettingNameStyle },
+    #[error("{}: {problem}", names.name(*setting))]
+    Invalid { setting: Setting, problem: InvalidValue, names: SettingNames },
+    #[error("{}: requires {}", names.name(*setting), names.name(*required))]
+    Requires { setting: Setting, required: Setting, names: SettingNames },
+    #[error("{}: cannot be combined with {}", names.name(*setting), names.name(*other))]
+    Excludes { setting: Setting, other: Setting, names: SettingNames },
     #[error("cannot start the redis I/O thread: {0}")]
     Thread(Arc<io::Error>),
 }
@@ -40,8 +40,8 @@ pub enum InvalidValue {
     Mode,
     #[error("is required in sentinel mode, and not allowed in any other")]
     SentinelMaster,
-    #[error("not UTF-8 text")]
-    NotUtf8,
+    #[error("is for TLS, but no Redis URL starts with rediss://")]
+    RequiresTls,
     #[error("at least one URL is required")]
     NoUrl,
     #[error("{0} URLs, but standalone mode takes exactly one")]

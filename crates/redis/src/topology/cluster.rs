@@ -237,7 +237,7 @@ impl Cluster {
             match result {
                 Ok(()) => {}
                 Err(RedisClientError::Unavailable(detail)) if !self.seeds.contains(&address) => {
-                    let detail = detail.hint(Hint::MapAddress(address.to_string()), self.dialer.name_style);
+                    let detail = detail.hint(Hint::MapAddress(address.to_string()), self.dialer.names);
                     // A seed served the slot map. If no announced address works, the mappings are
                     // wrong.
                     return Err(if all_failed { detail.misconfigured() } else { detail.unavailable() });
@@ -505,7 +505,7 @@ impl Cluster {
         let reply = reply.map_err(|failure| match failure {
             CommandError::Rejected(error) if error.code == "ERR" => {
                 ErrorDetail::at(address, Cause::Reply(error))
-                    .hint(Hint::Check(&[Setting::Mode]), self.dialer.name_style)
+                    .hint(Hint::Check(&[Setting::Mode]), self.dialer.names)
                     .misconfigured()
             }
             failure => failure.into_error(),
@@ -513,7 +513,7 @@ impl Cluster {
         SlotMap::parse(reply, address, &self.mappings).ok_or_else(|| {
             // Not a configuration error: slots may still be assigned later.
             let message = format!("CLUSTERDOWN {address} knows no node that serves slots");
-            ServerError::parse(message, self.dialer.name_style).into_error()
+            ServerError::parse(message, self.dialer.names).into_error()
         })
     }
 }

@@ -178,7 +178,7 @@ impl Sentinels {
             (None, _) if unknown > 0 => {
                 let detail = ErrorDetail::new(Cause::UnknownMaster(self.master.clone()));
                 let hint = Hint::Check(&[Setting::SentinelMaster]);
-                Election::Failed(detail.hint(hint, self.master_dialer.name_style).misconfigured())
+                Election::Failed(detail.hint(hint, self.master_dialer.names).misconfigured())
             }
             (None, Some(error)) => Election::Failed(error),
             (None, None) => Election::Failed(ErrorDetail::new(Cause::NoSentinel).unavailable()),
@@ -188,7 +188,7 @@ impl Sentinels {
     fn no_majority(&self, master: &Address) -> RedisClientError {
         let detail = ErrorDetail::at(master, Cause::NoSentinelMajority(self.connections.len()));
         let hint = Hint::Text("restore the sentinels, or the network path to them");
-        detail.hint(hint, self.master_dialer.name_style).unavailable()
+        detail.hint(hint, self.master_dialer.names).unavailable()
     }
 
     /// Updates the number of replicas, unless no sentinel lists them.
@@ -278,7 +278,7 @@ impl Sentinels {
                 let detail = ErrorDetail::at(connection.target(), Cause::Reply(error));
                 Vote::Failed(
                     detail
-                        .hint(Hint::Check(&[Setting::Mode, Setting::Urls]), connection.name_style())
+                        .hint(Hint::Check(&[Setting::Mode, Setting::Urls]), connection.names())
                         .misconfigured(),
                 )
             }

@@ -13,7 +13,6 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 
 use super::frames::{Batches, Failure, Outcome};
-use super::options::OptionNames;
 use super::parent::{Call, Parent};
 
 /// The parent counts as blocked if it has not passed a cancellation on within this time.
@@ -94,16 +93,8 @@ struct Handler {
 /// Runs a consumer, and replies to its request once it has stopped.
 ///
 /// Returns when the member has left, which is later if a handler outlasts the drain.
-pub(super) async fn run(
-    id: u64,
-    builder: ConsumerBuilder,
-    batches: Option<Batches>,
-    control: Arc<Control>,
-    names: Arc<OptionNames>,
-) {
-    let reply = |result: Result<Value, Failure>| {
-        control.parent.reply(id, result.map_err(|failure| failure.renamed(&names)));
-    };
+pub(super) async fn run(id: u64, builder: ConsumerBuilder, batches: Option<Batches>, control: Arc<Control>) {
+    let reply = |result: Result<Value, Failure>| control.parent.reply(id, result);
     let (alive, mut workers_ended) = mpsc::channel(1);
     let handler = Arc::new(Handler { client: id, control: Arc::clone(&control), _alive: alive });
     let handle = move |messages, call_control| Arc::clone(&handler).handle(messages, call_control);

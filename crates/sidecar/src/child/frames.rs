@@ -6,15 +6,12 @@ use std::time::Duration;
 
 use rsc_client::consumer::{BoxError, Declined, Interrupted, MemberRejected, Message, Permanent};
 use rsc_client::producer::{self, PublishError};
-use rsc_client::{ErrorCode, RequestError, StartError};
-use rsc_process::args::UsageError;
-use rsc_process::client::start_error;
+use rsc_client::{ErrorClass, NameStyle, RequestError, StartError};
 use rsc_protocol::monitoring::FieldText;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::group::Operation;
-use super::options::OptionNames;
 use super::settings::Settings;
 use super::testing::Inspection;
 use crate::forward::Body;
@@ -195,7 +192,7 @@ impl<'a> Delivery<'a> {
 pub(super) struct Failure {
     /// The kind of error, for which each parent has a class.
     class: &'static str,
-    pub(super) message: String,
+    message: String,
     is_retryable: bool,
 }
 
@@ -203,71 +200,32 @@ impl Failure {
     pub(super) fn new(class: &'static str, message: impl ToString) -> Self {
         Failure { class, message: message.to_string(), is_retryable: false }
     }
-
-    pub(super) fn renamed(self, names: &OptionNames) -> Self {
-        Failure { message: names.rename(&self.message), ..self }
-    }
-}
-
-impl From<UsageError> for Failure {
-    fn from(error: UsageError) -> Self {
-        Failure::new("ConfigError", error)
-    }
 }
 
 impl From<StartError> for Failure {
     fn from(error: StartError) -> Self {
-        let error = start_error(error);
-        let class = match error.downcast_ref() {
-            None | Some(StartError::InvalidName(_) | StartError::RedisSettings(_)) => "ConfigError",
-            Some(StartError::Rejected(cause)) => match cause.code() {
-                Some(ErrorCode::Unauthorized | ErrorCode::Forbidden) => "AuthenticationError",
-                _ => "RejectedError",
-            },
-            Some(_) => "StartError",
-        };
-        Failure::new(class, error)
+        // Java spells its options as Node does.
+        Failure::new(error.class(), error.describe(NameStyle::Node))
     }
 }
 
 impl From<RequestError> for Failure {
     fn from(error: RequestError) -> Self {
-        let class = match error.code() {
-            Some(ErrorCode::Unauthorized | ErrorCode::Forbidden) => "AuthenticationError",
-            _ if error.is_permanent() => "RejectedError",
-            _ => "CoordinatorError",
-        };
-        Failure::new(class, error)
+        Failure::new(error.class(), error)
     }
 }
 
 impl From<MemberRejected> for Failure {
     fn from(error: MemberRejected) -> Self {
         match error {
-            MemberRejected::Credentials { .. } => Failure::new("AuthenticationError", error),
             MemberRejected::TaskFailed { .. } => Failure::new("SidecarError", error),
-            _ => Failure::new("RejectedError", error),
+            _ => Failure::new(error.class(), error),
         }
     }
 }
 
 impl From<PublishError> for Failure {
     fn from(error: PublishError) -> Self {
-        use PublishError::{
-            Closed, Indeterminate, NoFields, NoShards, OutOfMemory, ReservedField, RoutingExpired,
-            RoutingRejected, StaleRoute, TooLarge, Unavailable,
-        };
-        let class = match error {
-            Indeterminate { .. } => "IndeterminateError",
-            Unavailable { .. } => "UnavailableError",
-            RoutingExpired { .. } | RoutingRejected { .. } | NoShards { .. } | StaleRoute { .. } => {
-                "RoutingError"
-            }
-            OutOfMemory { .. } => "OutOfMemoryError",
-            TooLarge { .. } | NoFields | ReservedField { .. } => "InvalidMessageError",
-            Closed => "ProducerClosedError",
-            _ => "PublishError",
-        };
-        Failure { is_retryable: error.is_retryable(), ..Failure::new(class, error) }
+        Failure { is_retryable: error.is_retryable(), ..Failure::new(error.class(), error) }
     }
 }

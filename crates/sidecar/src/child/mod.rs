@@ -5,7 +5,6 @@
 mod consumer;
 mod frames;
 mod group;
-mod options;
 mod parent;
 mod settings;
 mod testing;
@@ -41,7 +40,6 @@ use tokio::time::{Instant, sleep, timeout};
 use self::consumer::Control;
 use self::frames::{Batches, Event, Failure, Greeting, Hello, Publish, Request};
 use self::group::Operation;
-use self::options::{OptionNames, Resolved};
 use self::parent::{Output, PING_INTERVAL, Parent};
 use self::settings::Settings;
 use self::wills::SharedWills;
@@ -73,10 +71,7 @@ pub enum Transport {
 
 /// The parent's clients, each under the ID of the request that opened it.
 #[derive(Clone, Default)]
-struct Clients(Arc<Mutex<HashMap<u64, OpenClient>>>);
-
-/// A client, and the names by which its errors refer to its options.
-type OpenClient = (Client, Arc<OptionNames>);
+struct Clients(Arc<Mutex<HashMap<u64, Client>>>);
 
 #[derive(Clone)]
 enum Client {
@@ -219,20 +214,20 @@ async fn watch_parent(parent: Arc<Parent>, clients: Clients) {
 }
 
 impl Clients {
-    fn insert(&self, id: u64, client: Client, names: Arc<OptionNames>) {
-        self.0.lock().insert(id, (client, names));
+    fn insert(&self, id: u64, client: Client) {
+        self.0.lock().insert(id, client);
     }
 
     fn remove(&self, id: u64) {
         self.0.lock().remove(&id);
     }
 
-    fn get(&self, id: u64) -> Option<(Client, Arc<OptionNames>)> {
+    fn get(&self, id: u64) -> Option<Client> {
         self.0.lock().get(&id).cloned()
     }
 
     fn controls(&self) -> Vec<Arc<Control>> {
-        let control_of = |(client, _): &(Client, _)| match client {
+        let control_of = |client: &Client| match client {
             Client::Consumer(control) => Some(Arc::clone(control)),
             Client::Producer(_) | Client::Group(_) => None,
         };
@@ -240,13 +235,12 @@ impl Clients {
     }
 
     fn not_ready_reason(&self, id: u64) -> Option<String> {
-        let Some((client, names)) = self.get(id) else { return Some("the client is not running".to_owned()) };
-        let reason = match client {
+        let Some(client) = self.get(id) else { return Some("the client is not running".to_owned()) };
+        match client {
             Client::Consumer(control) => control.not_ready_reason(),
             Client::Producer(producer) => producer.health().not_ready_reason(),
             Client::Group(_) => None,
-        };
-        reason.map(|reason| names.rename(&reason))
+        }
     }
 
     async fn wait_until_ready(self, id: u64) -> Result<Value, Failure> {
@@ -254,7 +248,7 @@ impl Clients {
         while let Some(reason) = self.not_ready_reason(id) {
             match self.get(id) {
                 None => break,
-                Some((Client::Consumer(control), _)) if control.is_stopping() => break,
+                Some(Client::Consumer(control)) if control.is_stopping() => break,
                 Some(_) if Instant::now() < deadline => sleep(READY_POLL_INTERVAL).await,
                 Some(_) => return Err(Failure::new("StartError", format!("failed to start: {reason}"))),
             }
@@ -290,7 +284,7 @@ impl Child {
                     self.parent.reply(id, Err(failure));
                 }
             }
-            Request::Produce { id, settings } => self.produce(id, settings),
+            Request::Produce { id, settings } => self.produce(id, &settings),
             Request::Publish(publish) => self.publish(publish),
             Request::OpenGroup { id, group, settings } => {
                 self.parent.reply(id, self.open_group(id, group, &settings));
@@ -323,11 +317,6 @@ impl Child {
         }
     }
 
-    /// Returns the name of the clients' connections in `CLIENT LIST`.
-    fn client_name(&self) -> String {
-        format!("rsc-{}", self.parent.name.to_lowercase())
-    }
-
     fn consume(
         &mut self,
         id: u64,
@@ -335,13 +324,10 @@ impl Child {
         batches: Option<Batches>,
         settings: &Settings,
     ) -> Result<(), Failure> {
-        let resolved = settings.resolve(true)?;
-        let consumer = settings.consumer(&resolved, &self.client_name(), self.wills.clone());
-        let consumer = consumer.map_err(|failure| failure.renamed(&resolved.names))?;
+        let consumer = settings.consumer(&self.parent, self.wills.clone())?;
         let control = Arc::new(Control::new(Arc::clone(&self.parent), consumer.may_outlive_parent));
-        let names = Arc::new(resolved.names);
-        self.clients.insert(id, Client::Consumer(Arc::clone(&control)), Arc::clone(&names));
-        let running = consumer::run(id, consumer.builder.group(group), batches, control, names);
+        self.clients.insert(id, Client::Consumer(Arc::clone(&control)));
+        let running = consumer::run(id, consumer.builder.group(group), batches, control);
         let clients = self.clients.clone();
         self.consumers.spawn(async move {
             running.await;
@@ -350,20 +336,17 @@ impl Child {
         Ok(())
     }
 
-    fn produce(&mut self, id: u64, settings: Settings) {
+    fn produce(&mut self, id: u64, settings: &Settings) {
         let clients = self.clients.clone();
-        let client_name = self.client_name();
+        let builder = settings.producer(&self.parent);
         self.reply_later(id, async move {
-            let resolved = settings.resolve(true)?;
-            let starting = async { Ok(settings.producer(&resolved, &client_name)?.start().await?) };
-            let producer = starting.await.map_err(|failure: Failure| failure.renamed(&resolved.names))?;
-            clients.insert(id, Client::Producer(producer), Arc::new(resolved.names));
+            clients.insert(id, Client::Producer(builder?.start().await?));
             Ok(Value::Null)
         });
     }
 
     fn publish(&mut self, request: Publish) {
-        let Some((Client::Producer(producer), names)) = self.clients.get(request.client) else {
+        let Some(Client::Producer(producer)) = self.clients.get(request.client) else {
             return self.parent.reply(request.id, Err(PublishError::Closed.into()));
         };
         self.reply_later(request.id, async move {
@@ -372,22 +355,20 @@ impl Child {
                 Ok(Published { shard, stream_key, id }) => {
                     json!({ "shard": shard, "streamKey": stream_key, "id": id })
                 }
-                Err(error) => json!(Failure::from(error).renamed(&names)),
+                Err(error) => json!(Failure::from(error)),
             });
             Ok(results.collect())
         });
     }
 
     fn open_group(&self, id: u64, group: String, settings: &Settings) -> Result<Value, Failure> {
-        let resolved = settings.resolve(false)?;
-        let build = |resolved: &Resolved| Ok(settings.group(resolved)?.group(group).build()?);
-        let group = build(&resolved).map_err(|failure: Failure| failure.renamed(&resolved.names))?;
-        self.clients.insert(id, Client::Group(Box::new(group)), Arc::new(resolved.names));
+        let group = settings.group(&self.parent)?.group(group).build()?;
+        self.clients.insert(id, Client::Group(Box::new(group)));
         Ok(Value::Null)
     }
 
     fn call_group(&mut self, id: u64, client: u64, key: Vec<u8>, operation: Operation) {
-        let Some((Client::Group(group), _)) = self.clients.get(client) else {
+        let Some(Client::Group(group)) = self.clients.get(client) else {
             return self.parent.reply(id, Err(Failure::new("ClosedError", "the group client is closed")));
         };
         self.reply_later(id, async move { Ok(operation.run(&group, &key).await?) });
@@ -408,7 +389,7 @@ impl Child {
 
     fn stop(&self, client: u64) {
         match self.clients.get(client) {
-            Some((Client::Consumer(control), _)) => control.stop(),
+            Some(Client::Consumer(control)) => control.stop(),
             Some(_) | None => self.clients.remove(client),
         }
     }

@@ -1,26 +1,29 @@
 //! Turns the settings of a parent's client into a builder.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
-use clap::Parser;
+use rsc_client::NameStyle;
+use rsc_client::connection::{Caller, Variables};
 use rsc_client::consumer::ConsumerBuilder;
 use rsc_client::group::GroupBuilder;
+use rsc_client::options::ClientOptions;
 use rsc_client::producer::ProducerBuilder;
-use rsc_process::client::consumer_arguments::ConsumerArguments;
-use rsc_process::client::producer_arguments::ProducerArguments;
-use rsc_process::connection::ConnectionArguments;
 use serde::Deserialize;
+use serde_json::Value;
 
 use super::frames::Failure;
-use super::options::{Options, Resolved};
+use super::parent::Parent;
 use super::wills::SharedWills;
 
+/// All that an application has configured for one client.
 #[derive(Deserialize)]
 pub(super) struct Settings {
     stream: String,
-    #[serde(flatten)]
-    options: Options,
+    /// The [`ClientOptions`]. They are parsed later, so that a wrong value fails only its own client.
+    options: Value,
+    /// The parent's `RSC_*` variables.
+    variables: BTreeMap<String, String>,
     /// Present if the client may use TLS.
     trust: Option<Trust>,
 }
@@ -31,39 +34,6 @@ pub(super) struct Settings {
 struct Trust {
     pem: String,
     includes_system: bool,
-    /// The parent's setting for them, which an error about a certificate names.
-    name: String,
-}
-
-#[derive(Parser)]
-#[command(no_binary_name = true)]
-struct ConsumerFlags {
-    #[arg(long)]
-    concurrency: Option<u32>,
-    #[command(flatten)]
-    consumer: ConsumerArguments,
-    #[command(flatten)]
-    connection: ConnectionArguments,
-}
-
-#[derive(Parser)]
-#[command(no_binary_name = true)]
-struct ProducerFlags {
-    #[arg(long, value_parser = humantime::parse_duration)]
-    command_timeout: Option<Duration>,
-    #[command(flatten)]
-    producer: ProducerArguments,
-    #[command(flatten)]
-    connection: ConnectionArguments,
-}
-
-#[derive(Parser)]
-#[command(no_binary_name = true)]
-struct GroupFlags {
-    #[arg(long, value_parser = humantime::parse_duration)]
-    timeout: Option<Duration>,
-    #[command(flatten)]
-    connection: ConnectionArguments,
 }
 
 pub(super) struct ConsumerSettings {
@@ -73,76 +43,45 @@ pub(super) struct ConsumerSettings {
 }
 
 impl Settings {
-    /// Resolves the options, and makes this process trust the CAs that the parent trusts.
-    pub(super) fn resolve(&self, uses_redis: bool) -> Result<Resolved, Failure> {
-        if let Some(Trust { pem, includes_system, .. }) = &self.trust {
-            rsc_redis::set_default_roots(pem, *includes_system);
-        }
-        self.options.resolve(uses_redis, self.trust.as_ref().map(|trust| trust.name.as_str()))
-    }
-
-    /// `client_name` appears in `CLIENT LIST`.
     pub(super) fn consumer(
         &self,
-        resolved: &Resolved,
-        client_name: &str,
+        parent: &Parent,
         wills: Option<Arc<SharedWills>>,
     ) -> Result<ConsumerSettings, Failure> {
-        let ConsumerFlags { concurrency, consumer, connection } = parse_flags(resolved)?;
-        connection.check().map_err(|error| Failure::new("ConfigError", error))?;
-        let mut builder = consumer.builder(&connection, client_name)?;
-        if let Some(login) = resolved.login.clone() {
-            builder = builder.credentials(login);
-        }
+        let (options, caller) = self.parse(parent)?;
+        let may_outlive_parent = options.will == Some(false);
+        let builder = options.consumer(caller)?.stream(&self.stream);
         // A will is safe only if it is shared, because the parent's handlers can outlive this process.
         let builder = match wills {
             Some(wills) => builder.share_will(move |socket| Ok(Box::new(wills.share(socket.into())?))),
             None => builder.without_will(),
         };
-        let mut builder = builder.stream(&self.stream).addresses_are_default(resolved.uses_defaults);
-        if let Some(handlers) = concurrency {
-            builder = builder.concurrency(handlers);
-        }
-        Ok(ConsumerSettings { builder, may_outlive_parent: consumer.no_will })
+        Ok(ConsumerSettings { builder, may_outlive_parent })
     }
 
-    pub(super) fn producer(
-        &self,
-        resolved: &Resolved,
-        client_name: &str,
-    ) -> Result<ProducerBuilder, Failure> {
-        let ProducerFlags { command_timeout, producer, connection } = parse_flags(resolved)?;
-        connection.check().map_err(|error| Failure::new("ConfigError", error))?;
-        let mut builder = producer.builder(&connection, client_name)?.stream(&self.stream);
-        if let Some(login) = resolved.login.clone() {
-            builder = builder.credentials(login);
-        }
-        if let Some(timeout) = command_timeout {
-            builder = builder.command_timeout(timeout);
-        }
-        Ok(builder.addresses_are_default(resolved.uses_defaults))
+    pub(super) fn producer(&self, parent: &Parent) -> Result<ProducerBuilder, Failure> {
+        let (options, caller) = self.parse(parent)?;
+        Ok(options.producer(caller).stream(&self.stream))
     }
 
-    pub(super) fn group(&self, resolved: &Resolved) -> Result<GroupBuilder, Failure> {
-        let GroupFlags { timeout, connection } = parse_flags(resolved)?;
-        connection.check().map_err(|error| Failure::new("ConfigError", error))?;
-        let mut builder = connection.group_builder()?.stream(&self.stream);
-        if let Some(login) = resolved.login.clone() {
-            builder = builder.credentials(login);
-        }
-        if let Some(timeout) = timeout {
-            builder = builder.timeout(timeout);
-        }
-        Ok(builder.addresses_are_default(resolved.uses_defaults))
+    pub(super) fn group(&self, parent: &Parent) -> Result<GroupBuilder, Failure> {
+        let (options, caller) = self.parse(parent)?;
+        Ok(options.group(caller).stream(&self.stream))
     }
-}
 
-fn parse_flags<T: Parser>(resolved: &Resolved) -> Result<T, Failure> {
-    T::try_parse_from(&resolved.flags).map_err(|error| {
-        // The later paragraphs are advice for a command line, and so are placeholders such as `<FILE>`.
-        let text = error.to_string();
-        let problem = text.trim_start_matches("error: ").split("\n\n").next().unwrap_or_default();
-        let parts = problem.split(" <").map(|part| part.split_once('>').map_or(part, |(_, rest)| rest));
-        Failure::new("ConfigError", String::from_iter(parts).split_whitespace().collect::<Vec<_>>().join(" "))
-    })
+    /// Parses the options, and makes this process trust the CAs that the parent trusts.
+    fn parse(&self, parent: &Parent) -> Result<(ClientOptions, Caller), Failure> {
+        if let Some(Trust { pem, includes_system }) = &self.trust {
+            rsc_redis::set_default_roots(pem, *includes_system);
+        }
+        let options = serde_path_to_error::deserialize(&self.options)
+            .map_err(|error| Failure::new("ConfigError", error))?;
+        let variables = self.variables.iter().map(|(name, value)| (name.clone(), value.into()));
+        let caller = Caller {
+            style: if parent.name == "Java" { NameStyle::Java } else { NameStyle::Node },
+            variables: Variables::Given(variables.collect()),
+            client_name: Some(format!("rsc-{}", parent.name.to_lowercase())),
+        };
+        Ok((options, caller))
+    }
 }

@@ -106,7 +106,7 @@ impl Forwarder {
     /// go on when the future is dropped.
     pub(super) async fn run(
         &self,
-        builder: impl Fn() -> Result<ConsumerBuilder, UsageError>,
+        builder: impl Fn() -> anyhow::Result<ConsumerBuilder>,
         log: &Arc<ConsumerLog>,
     ) -> anyhow::Error {
         let mut monitors = JoinSet::new();

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use rsc_protocol::keys::Keys;
-use rsc_redis::{ConnectionSettings, InvalidValue, Setting, SettingNameStyle, SettingsError};
+use rsc_redis::{ConnectionSettings, InvalidValue, Setting, SettingNames, SettingsError};
 
 use super::scripts::SCRIPTS;
 
@@ -43,7 +43,7 @@ impl RedisSettings {
             connection: ConnectionSettings {
                 connections: 1,
                 client_name: "rsc:rsc".to_owned(),
-                name_style: SettingNameStyle::ConfigKeys,
+                names: SettingNames::CONFIG_KEYS,
                 ..ConnectionSettings::new(url)
             },
             keys: Keys::default(),

@@ -7,7 +7,7 @@ use rsc_protocol::Timestamp;
 use rsc_protocol::keys::{fence_key, mailbox_key, shard_key};
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::ordering::{PublishStatus, ShardLayout};
-use rsc_redis::{ConnectionRole, ServerError, SettingNameStyle};
+use rsc_redis::{ConnectionRole, ServerError, SettingNames};
 
 use super::RedisStore;
 use super::fences::{damaged_fence, layout_arguments};
@@ -148,7 +148,7 @@ impl StreamData for RedisStore {
             }
             Some(PublishStatus::Error) => {
                 let [message] = row(details)?;
-                let error = ServerError::parse(text(message)?, SettingNameStyle::ConfigKeys);
+                let error = ServerError::parse(text(message)?, SettingNames::CONFIG_KEYS);
                 Some(AppendError::Rejected(error.with_key(&key).into_error()))
             }
             _ => return Err(unexpected("unknown status from the publish script")),

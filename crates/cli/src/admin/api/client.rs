@@ -1,12 +1,15 @@
 //! HTTP client that fails over to the next coordinator if one is unreachable or shutting down.
 
+use std::io::{self, IsTerminal};
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use percent_encoding::percent_decode_str;
 use reqwest::{Method, RequestBuilder, StatusCode};
-use rsc_client::http::{Decoded, Probe, TransportError, client_builder, decode, parse_base_url, resolve};
-use rsc_process::connection::CoordinatorArguments;
+use rsc_client::connection::{Connection, ConnectionOptions, CoordinatorSettings};
+use rsc_client::http::{Decoded, Probe, TransportError, client_builder, decode, resolve};
+use rsc_client::{SettingProblem, StartError};
+use rsc_process::connection::command;
 use rsc_protocol::ErrorCode;
 use rsc_protocol::auth::{LoginRequest, LoginResponse, SessionResponse};
 use rsc_protocol::instance::{GroupList, Health};
@@ -18,7 +21,7 @@ use super::session::{self, Session, address};
 use crate::admin::args::ServerArguments;
 use crate::admin::error::{CommandError, CommandResult, Exit};
 use crate::admin::output::shell::bash_quote;
-use crate::admin::prompt::read_password;
+use crate::admin::prompt::prompt_password;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const PAGE_SIZE: usize = 1_000;
@@ -87,11 +90,11 @@ impl Client {
     ///
     /// Flags take precedence over credentials in a URL, and those over a stored token.
     pub(crate) fn new(arguments: &ServerArguments) -> CommandResult<Self> {
-        let urls = parse_urls(&arguments.coordinator.coordinators)?;
-        let http = http_client(&urls, &arguments.coordinator)?;
-        let explicit = explicit_credentials(arguments)?;
+        let settings = resolve_or_prompt(arguments)?;
+        let http = http_client(&settings)?;
+        let explicit = explicit_credentials(&settings.credentials);
         let mut coordinators = Vec::new();
-        for url in urls {
+        for url in settings.urls {
             let credentials = match explicit.clone().or_else(|| url_credentials(&url)) {
                 Some(credentials) => credentials,
                 None => stored_credentials(&url)?,
@@ -102,10 +105,9 @@ impl Client {
     }
 
     /// Creates a client for [`log_in`](Self::log_in), which ignores any other credentials.
-    pub(crate) fn for_login(arguments: &CoordinatorArguments) -> CommandResult<Self> {
-        let urls = parse_urls(&arguments.coordinators)?;
-        let http = http_client(&urls, arguments)?;
-        let coordinators = urls.into_iter().map(|url| Coordinator::new(url, Credentials::InBody));
+    pub(crate) fn for_login(settings: CoordinatorSettings) -> CommandResult<Self> {
+        let http = http_client(&settings)?;
+        let coordinators = settings.urls.into_iter().map(|url| Coordinator::new(url, Credentials::InBody));
         Ok(Client { http, coordinators: coordinators.collect() })
     }
 
@@ -303,7 +305,7 @@ impl Coordinator {
     }
 
     fn transport_failure(&self, error: reqwest::Error) -> Failure {
-        let error = TransportError::from(error);
+        let error = TransportError::from(error).with_trust_settings("--coordinator-ca-file".into());
         if error.inner().is_builder() {
             return Failure::Rejected(CommandError::usage(format!("failed to build the request: {error}")));
         }
@@ -335,9 +337,25 @@ impl Coordinator {
     }
 }
 
-fn http_client(urls: &[Url], arguments: &CoordinatorArguments) -> CommandResult<reqwest::Client> {
-    client_builder(urls, arguments.coordinator_ca_file.as_deref())
-        .map_err(|error| CommandError::usage(format!("--coordinator-ca-file: {error}")))?
+/// Resolves the flags and variables. On a terminal, asks for a password that they lack.
+fn resolve_or_prompt(arguments: &ServerArguments) -> CommandResult<CoordinatorSettings> {
+    let options = ConnectionOptions { user: arguments.user.clone(), ..arguments.coordinator.options() };
+    let mut connection = Connection { options, caller: command(None) };
+    match connection.resolve_coordinator() {
+        Err(StartError::Connection { problem: SettingProblem::NoPassword { user, .. }, .. })
+            if io::stdin().is_terminal() =>
+        {
+            let password = prompt_password(&user)?;
+            connection.options.credentials = Some(rsc_client::Credentials::login(user, password));
+            Ok(connection.resolve_coordinator()?)
+        }
+        resolved => Ok(resolved?),
+    }
+}
+
+fn http_client(settings: &CoordinatorSettings) -> CommandResult<reqwest::Client> {
+    client_builder(&settings.urls, settings.ca_file.as_deref())
+        .map_err(|error| settings.ca_file_error(error))?
         .connect_timeout(CONNECT_TIMEOUT)
         // Never reuse connections: a stale one would make a mutation's outcome unknown.
         .pool_max_idle_per_host(0)
@@ -346,12 +364,6 @@ fn http_client(urls: &[Url], arguments: &CoordinatorArguments) -> CommandResult<
         .map_err(|error| {
             CommandError::failed(format!("failed to create the HTTP client: {}", TransportError::from(error)))
         })
-}
-
-/// Parses and validates the `--coordinator` values.
-pub(crate) fn parse_urls(texts: &[String]) -> CommandResult<Vec<Url>> {
-    let urls: Result<_, _> = texts.iter().map(|text| parse_base_url(text)).collect();
-    urls.map_err(|error| CommandError::usage(format!("--coordinator: {error}")))
 }
 
 /// Builds a URL under `/coord/v1`, percent-encoding each path segment.
@@ -392,23 +404,12 @@ fn url_credentials(url: &Url) -> Option<Credentials> {
         .then(|| Credentials::Basic { user, password: url.password().map(decoded).unwrap_or_default() })
 }
 
-/// Returns the credentials from the first of `--user`, `--token`, `RSC_TOKEN` and `RSC_USER`.
-fn explicit_credentials(arguments: &ServerArguments) -> CommandResult<Option<Credentials>> {
-    let token = arguments.coordinator.token.as_deref().filter(|token| !token.is_empty());
-    let default_user = arguments.coordinator.user_from_env().filter(|_| token.is_none());
-    if let Some(user) = arguments.user.as_ref().or(default_user.as_ref()) {
-        if token.is_some() && arguments.coordinator.has_token_flag() {
-            return Err(CommandError::usage("--user and --token cannot be used together"));
-        }
-        let password = read_password(user)?;
-        return Ok(Some(Credentials::Basic { user: user.clone(), password }));
+/// Converts the credentials from a flag or a variable. A short command does not log in for a token.
+fn explicit_credentials(credentials: &rsc_client::Credentials) -> Option<Credentials> {
+    if let Some((user, password)) = credentials.as_login() {
+        return Some(Credentials::Basic { user: user.to_owned(), password: password.to_owned() });
     }
-    let Some(token) = token else { return Ok(None) };
-    if !token.bytes().all(|byte| byte.is_ascii_graphic()) {
-        let reason = "--token contains whitespace or other invalid characters";
-        return Err(CommandError::usage(format!("{reason}: copy it again")));
-    }
-    Ok(Some(Credentials::Token(token.to_owned())))
+    credentials.as_token().map(|token| Credentials::Token(token.to_owned()))
 }
 
 fn all_unavailable(unavailable: &[String]) -> CommandError {

@@ -1,12 +1,15 @@
 //! `rsc login`.
 
 use clap::Args;
+use rsc_client::Credentials;
+use rsc_client::connection::{Connection, ConnectionOptions, PASSWORD_VARIABLE, USER_VARIABLE};
 use rsc_process::args::Output;
-use rsc_process::connection::CoordinatorArguments;
+use rsc_process::connection::{CoordinatorArguments, command};
+use url::Url;
 
-use crate::admin::api::client::{Client, parse_urls};
+use crate::admin::api::client::Client;
 use crate::admin::api::session::{self, Session, address};
-use crate::admin::error::{CommandError, CommandResult};
+use crate::admin::error::CommandResult;
 use crate::admin::output::format::escaped;
 use crate::admin::output::screen::Screen;
 use crate::admin::prompt::read_credentials;
@@ -32,13 +35,17 @@ pub struct LoginArguments {
 }
 
 pub(crate) async fn log_in(arguments: &LoginArguments) -> CommandResult {
+    // A login needs no other credentials, and asks for the parts that are missing.
+    let options =
+        ConnectionOptions { credentials: Some(Credentials::default()), ..arguments.coordinator.options() };
+    let connection = Connection { options, caller: command(None) };
+    let settings = connection.resolve_coordinator()?;
     if arguments.logout {
-        return log_out(arguments);
+        return log_out(&settings.urls);
     }
-    arguments.coordinator.check().map_err(|error| CommandError::usage(error.to_string()))?;
-    let client = Client::for_login(&arguments.coordinator)?;
-    let user = arguments.user.clone().or_else(|| arguments.coordinator.user_from_env());
-    let request = read_credentials(user.as_deref())?;
+    let client = Client::for_login(settings)?;
+    let user = arguments.user.clone().or(connection.coordinator_variable(USER_VARIABLE)?);
+    let request = read_credentials(user.as_deref(), connection.coordinator_variable(PASSWORD_VARIABLE)?)?;
     let response = client.log_in(&request).await?;
     let screen = Screen::new(Output::Text);
     if arguments.print {
@@ -65,10 +72,10 @@ pub(crate) async fn log_in(arguments: &LoginArguments) -> CommandResult {
     Ok(())
 }
 
-fn log_out(arguments: &LoginArguments) -> CommandResult {
+fn log_out(urls: &[Url]) -> CommandResult {
     let screen = Screen::new(Output::Text);
-    for url in parse_urls(&arguments.coordinator.coordinators)? {
-        let coordinator = address(&url);
+    for url in urls {
+        let coordinator = address(url);
         let text = if session::remove(&coordinator)? {
             format!("removed the token for {coordinator}")
         } else {

@@ -12,7 +12,7 @@ use rsc_protocol::ordering::{PublishStatus, ShardLayout};
 use rsc_protocol::shell_quote;
 use rsc_redis::{
     CommandError, ConnectionRole, ErrorDetail, RedisClientError, ReplicaWait, Replicated, ReplicationError,
-    ServerError, SettingNameStyle, unexpected,
+    ServerError, SettingNames, unexpected,
 };
 use thiserror::Error;
 
@@ -400,5 +400,5 @@ fn parse_layout<'a>(field: impl Fn(usize) -> Option<&'a str>) -> Option<ShardLay
 }
 
 fn server_error(message: &str) -> ServerError {
-    ServerError::parse(message.to_owned(), SettingNameStyle::default())
+    ServerError::parse(message.to_owned(), SettingNames::default())
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use redis::{Cmd, Value};
 use rsc_protocol::keys::{fence_key, mailbox_key, shard_key};
-use rsc_redis::{CommandError, ConnectionRole, ServerError, SettingNameStyle, text, unexpected};
+use rsc_redis::{CommandError, ConnectionRole, ServerError, SettingNames, text, unexpected};
 use tokio::time::Instant;
 
 use crate::api::types::{MissingCommands, MissingPermissions, StoreError};
@@ -29,7 +29,7 @@ impl AclProbe {
     pub(crate) fn parse(reply: Value) -> Result<Self, StoreError> {
         let pairs = reply.into_map_iter().map_err(|_| unexpected("expected pairs from the ACL probe"))?;
         let failure = |(command, error)| {
-            Ok((text(command)?, ServerError::parse(text(error)?, SettingNameStyle::ConfigKeys)))
+            Ok((text(command)?, ServerError::parse(text(error)?, SettingNames::CONFIG_KEYS)))
         };
         Ok(AclProbe { failures: pairs.map(failure).collect::<Result<_, StoreError>>()? })
     }

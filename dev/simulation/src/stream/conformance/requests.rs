@@ -16,7 +16,7 @@ use rsc_protocol::key_requests::KeyRequest;
 use rsc_protocol::keys::{dead_letter_key, fence_key};
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::retained::{EndedKeys, ExpiredRecord, Record, RetainedKey};
-use rsc_redis::{CommandError, ConnectionRole, ServerError, SettingNameStyle};
+use rsc_redis::{CommandError, ConnectionRole, ServerError, SettingNames};
 use rsc_store::PendingMessages;
 
 use super::{GROUPS, Pair};
@@ -38,7 +38,7 @@ impl Connection for PlainConnection {
     async fn send(&self, _: ConnectionRole, _: &str, commands: &[Cmd]) -> Vec<Result<Value, CommandError>> {
         let rejection = |error: redis::RedisError| {
             let message = format!("{} {}", error.code().unwrap(), error.detail().unwrap_or_default());
-            CommandError::Rejected(ServerError::parse(message, SettingNameStyle::default()))
+            CommandError::Rejected(ServerError::parse(message, SettingNames::default()))
         };
         commands.iter().map(|command| command.query(&mut *self.0.lock()).map_err(rejection)).collect()
     }

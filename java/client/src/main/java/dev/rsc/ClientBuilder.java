@@ -6,7 +6,6 @@ import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
 import java.util.Objects;
-import java.util.concurrent.TimeUnit;
 
 /**
  * The options that all clients share. The child process checks their values when a client starts.
@@ -34,7 +33,7 @@ public abstract class ClientBuilder<B extends ClientBuilder<B>> {
     }
 
     public B credentials(Credentials credentials) {
-        return replace("credentials", credentials.options);
+        return set("credentials", credentials.options);
     }
 
     /** Sets a PEM file of the CAs that are trusted for {@code https://}. Default: those that the JVM trusts. */
@@ -44,11 +43,11 @@ public abstract class ClientBuilder<B extends ClientBuilder<B>> {
 
     /** Sets the URL of Redis. Default: {@code RSC_REDIS_URL}, with the other {@code RSC_REDIS_*} variables. */
     public B redis(String url) {
-        return replace("redis", Map.of("redis", url));
+        return redis(RedisSettings.standalone(url));
     }
 
     public B redis(RedisSettings settings) {
-        return replace("redis", settings.options);
+        return set("redis", settings.options);
     }
 
     /** Replaces the process's environment as the source of the {@code RSC_*} variables. */
@@ -87,20 +86,11 @@ public abstract class ClientBuilder<B extends ClientBuilder<B>> {
         if (count < 0) {
             throw new ConfigException(name + " must not be negative");
         }
-        return set(name, Long.toString(count));
+        return set(name, count);
     }
 
     B setDuration(String name, Duration duration) {
-        if (duration.isNegative()) {
-            throw new ConfigException(name + " must not be negative");
-        }
-        return set(name, TimeUnit.MILLISECONDS.convert(duration) + "ms");
-    }
-
-    private B replace(String prefix, Map<String, ?> replacement) {
-        options.keySet().removeIf(name -> name.startsWith(prefix));
-        options.putAll(replacement);
-        return self();
+        return set(name, Settings.encodeDuration(name, duration));
     }
 
     @SuppressWarnings("unchecked")

@@ -15,7 +15,6 @@ import org.slf4j.event.Level;
 /** Passes the child's log to SLF4J. The Rust client decides what to log, and at which level. */
 final class Log {
     static final Logger LOGGER = LoggerFactory.getLogger("dev.rsc");
-    static final String TRUST_SETTING = "javax.net.ssl.trustStore";
 
     /** Nearly every failure gets a line at once. The limit is for those that the child has dropped or ignored. */
     private static final int MAX_WAITING_FAILURES = 1_024;
@@ -81,10 +80,7 @@ final class Log {
                 text.append(' ').append(field.getKey()).append('=').append(field.getValue());
             }
         }
-        var renamed = text.toString()
-                .replace("--redis-ca-file", TRUST_SETTING + " or redis.caFile")
-                .replace("--coordinator-ca-file", TRUST_SETTING + " or coordinatorCaFile");
         // A repeated failure is a warning, and needs no second stack trace.
-        LOGGER.atLevel(level).setCause(level == Level.ERROR ? failure : null).log("{}", renamed);
+        LOGGER.atLevel(level).setCause(level == Level.ERROR ? failure : null).log("{}", text.toString());
     }
 }

@@ -3,9 +3,11 @@ package dev.rsc;
 import java.nio.file.Path;
 import java.security.GeneralSecurityException;
 import java.security.KeyStore;
+import java.time.Duration;
 import java.util.Base64;
 import java.util.HashMap;
 import java.util.Map;
+import java.util.concurrent.TimeUnit;
 import java.util.regex.Pattern;
 import javax.net.ssl.TrustManagerFactory;
 import javax.net.ssl.X509TrustManager;
@@ -22,9 +24,17 @@ record Settings(String stream, Map<String, Object> options, Map<String, String> 
     Map<String, Object> encode() {
         var encoded = new HashMap<String, Object>(Map.of("stream", stream, "options", options, "variables", variables));
         if (TLS_URL.matcher(options.values() + " " + variables.values()).find()) {
-            encoded.put("trust", Map.of("pem", trustedCas(), "includesSystem", false, "name", Log.TRUST_SETTING));
+            encoded.put("trust", Map.of("pem", trustedCas(), "includesSystem", false));
         }
         return encoded;
+    }
+
+    /** Returns the value of the option {@code name} in the form that the child expects. */
+    static String encodeDuration(String name, Duration duration) {
+        if (duration.isNegative()) {
+            throw new ConfigException(name + " must not be negative");
+        }
+        return TimeUnit.MILLISECONDS.convert(duration) + "ms";
     }
 
     private static String trustedCas() {

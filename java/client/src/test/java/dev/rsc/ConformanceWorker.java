@@ -2,6 +2,7 @@ package dev.rsc;
 
 import static java.nio.charset.StandardCharsets.UTF_8;
 
+import com.fasterxml.jackson.core.type.TypeReference;
 import com.fasterxml.jackson.databind.JsonNode;
 import com.fasterxml.jackson.databind.ObjectMapper;
 import java.io.BufferedReader;
@@ -67,19 +68,41 @@ final class ConformanceWorker {
             var value = option.getValue();
             var method = Stream.of(builder.getClass().getMethods())
                     .filter(candidate -> candidate.getName().equals(option.getKey()))
-                    .filter(candidate -> candidate.getParameterTypes()[0] != RedisSettings.class)
+                    .filter(candidate -> (candidate.getParameterTypes()[0] == RedisSettings.class) == value.isObject())
                     .findAny()
                     .orElseThrow();
             var type = method.getParameterTypes()[0];
             Object argument = switch (type.getSimpleName()) {
                 case "Duration" -> Duration.ofMillis(value.asLong());
                 case "String[]" -> new String[] {value.asText()};
+                case "Path" -> Path.of(value.asText());
+                case "RedisSettings" -> redisSettings(value);
                 case "Order" -> RscConsumer.Order.valueOf(value.asText().toUpperCase(Locale.ROOT));
                 default -> JSON.convertValue(value, type);
             };
             method.invoke(builder, argument);
         }
         return builder;
+    }
+
+    private static RedisSettings redisSettings(JsonNode options) {
+        var settings = RedisSettings.standalone(options.get("urls").asText());
+        for (var option : options.properties()) {
+            var value = option.getValue();
+            settings = switch (option.getKey()) {
+                case "urls" -> settings;
+                case "username" -> settings.withUsername(value.asText());
+                case "passwordFile" -> settings.withPasswordFile(Path.of(value.asText()));
+                case "database" -> settings.withDatabase(value.asInt());
+                case "caFile" -> settings.withCaFile(Path.of(value.asText()));
+                case "serverName" -> settings.withServerName(value.asText());
+                case "tlsInsecure" -> settings.withInsecureTls();
+                case "nodeMappings" -> settings.withNodeMappings(JSON.convertValue(value, new TypeReference<>() {}));
+                case "connectTimeout" -> settings.withConnectTimeout(Duration.ofMillis(value.asLong()));
+                default -> throw new IllegalArgumentException(option.getKey());
+            };
+        }
+        return settings;
     }
 
     private static void consume(JsonNode command) throws Exception {
