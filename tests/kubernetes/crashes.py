@@ -98,7 +98,7 @@ def crash(namespace, stream):
 
 
 def crash_consumers(namespace):
-    namespace.run("secret crashes --from-env-file=$DIR/crashes.env")
+    namespace.run("app_secret crashes crashes.env")
     print()
     for stream in CASES:
         takeover_ms = crash(namespace, stream)

@@ -75,7 +75,7 @@ def start_redis(namespace):
 def start_traffic(namespace):
     """Runs traffic.mjs in a copy of the example application, which reads the invoices."""
     namespace.run("""
-        secret traffic --from-env-file=$DIR/traffic.env
+        app_secret traffic traffic.env
         kubectl create configmap traffic-code --from-file=app.mjs=tests/kubernetes/traffic.mjs
     """)
     example = namespace.run("kubectl apply view-last-applied deploy/billing -o json")

@@ -60,13 +60,10 @@ spec:
             # For long jobs, raise this together with terminationGracePeriodSeconds.
             - --handler-timeout=20s
             - --status-listen=0.0.0.0:9100
-          # The application's .env file from `rsc init`.
+          # The application's .env file from `rsc init`, with the CA files in /etc/rsc.
           envFrom:
             - secretRef:
                 name: billing
-          env:
-            - { name: RSC_COORDINATOR_CA_FILE, value: /etc/rsc/coordinator-ca.crt }
-            - { name: RSC_REDIS_CA_FILE, value: /etc/rsc/redis-ca.crt }
           # Do not use subPath, or the sidecar never sees a new CA.
           volumeMounts:
             - { name: ca, mountPath: /etc/rsc, readOnly: true }
