@@ -42,7 +42,7 @@ pub const PASSWORD_VARIABLE: &str = "RSC_PASSWORD";
 /// All that decides which servers a client uses, and how.
 #[derive(Clone, Default)]
 pub struct Connection {
-    /// What the application or the command line has set.
+    /// The options of the application or the command line.
     pub options: ConnectionOptions,
     /// The program that the client works for.
     pub caller: Caller,
@@ -314,7 +314,7 @@ impl Connection {
         if !self.variables_apply(options.urls.as_deref(), Setting::URLS_VARIABLE)? {
             return Ok(names);
         }
-        // Whoever has the URL in a variable also expects a hint about a missing setting to name a variable.
+        // If the URL is from a variable, a hint about a missing setting names a variable too.
         let has_url_variable =
             options.urls.is_none() && self.caller.variables.get(Setting::URLS_VARIABLE)?.is_some();
         if options.urls.is_none() {
