@@ -16,10 +16,9 @@ import (
 )
 
 type message[Data any] struct {
-	ID    string `json:"id,omitempty"`
-	Shard int    `json:"shard,omitempty"`
-	Key   string `json:"key"`
-	Data  Data   `json:"data"`
+	ID   string `json:"id,omitempty"`
+	Key  string `json:"key"`
+	Data Data   `json:"data"`
 }
 
 type order struct {
@@ -93,8 +92,7 @@ func handle(response http.ResponseWriter, request *http.Request) {
 		http.Error(response, "an order needs a key and an amount", http.StatusUnprocessableEntity)
 		return
 	}
-	reference := fmt.Sprintf("%d/%s", received.Shard, received.ID) // an ID is unique only within its shard
-	data := invoice{Order: reference, Amount: *received.Data.Amount}
+	data := invoice{Order: received.ID, Amount: *received.Data.Amount}
 	if err := publish("invoice-events", message[invoice]{Key: received.Key, Data: data}); err != nil {
 		http.Error(response, err.Error(), http.StatusInternalServerError)
 		return

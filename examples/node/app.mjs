@@ -19,11 +19,10 @@ async function publish(stream, messages) {
 async function handle(request) {
   if ("origin" in request.headers) return [403, "web pages may not post here"];
   if (request.headers.authorization !== credentials.authorization) return [401, "wrong secret"];
-  const { key, shard, id, data } = await json(request);
+  const { key, id, data } = await json(request);
   // No retry can fix a 422.
   if (!key || !Number.isInteger(data?.amount)) return [422, "an order needs a key and an amount"];
-  const order = `${shard}/${id}`; // an ID is unique only within its shard
-  await publish("invoice-events", [{ key, data: { order, amount: data.amount } }]);
+  await publish("invoice-events", [{ key, data: { order: id, amount: data.amount } }]);
   return [204]; // acknowledges the message
 }
 

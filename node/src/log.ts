@@ -17,8 +17,8 @@ export interface Line {
 
 /** The error of a handler, which waits for the child's line about it. */
 interface Failure {
-  /** The key of each message's shard, and its ID. */
-  messages: { shard: string; id: string }[];
+  /** The key of each message's shard, and its entry ID. */
+  messages: { shard: string; entryId: string }[];
   /** The start of the description that the child got. */
   text: string;
   error: unknown;
@@ -53,10 +53,10 @@ export class ClientLog {
   }
 
   /** Keeps a handler's error for the line about it. `text` is the description that the child gets. */
-  rememberFailure(messages: readonly { shard: number; id: string }[], text: string, error: unknown): void {
+  rememberFailure(messages: readonly { shard: number; entryId: string }[], text: string, error: unknown): void {
     if (this.#failures.length === MAX_WAITING_FAILURES) this.#failures.shift();
     this.#failures.push({
-      messages: messages.map(({ shard, id }) => ({ shard: `${this.stream}:${shard}`, id })),
+      messages: messages.map(({ shard, entryId }) => ({ shard: `${this.stream}:${shard}`, entryId })),
       text: text.slice(0, COMPARED_ERROR_LENGTH),
       error,
       inContext: AsyncLocalStorage.snapshot(),
@@ -69,7 +69,7 @@ export class ClientLog {
     if (id === undefined || typeof text !== "string") return false;
     const index = this.#failures.findIndex(
       (failure) =>
-        failure.messages.some((message) => message.id === id && message.shard === shard) &&
+        failure.messages.some((message) => message.entryId === id && message.shard === shard) &&
         text.startsWith(failure.text),
     );
     if (index === -1) return false;

@@ -35,10 +35,15 @@ export interface Message<T = unknown> {
    * It also aborts, with an `AbortError`, when `Group.skip` cancels the call.
    */
   readonly signal: AbortSignal;
-  /** The entry ID, which is unique only within its shard. */
-  readonly id: string;
   /**
-   * When Redis stored the message, which is the time in its ID. A redriven message has the time of its
+   * Identifies the message in its stream: `<entry ID>@<shard>`, such as `1796000000000-0@3`. A retry or a
+   * replay keeps it. A second publish or a redrive gets a new one.
+   */
+  readonly id: string;
+  /** The ID that Redis and the log use, such as `1796000000000-0`. Other shards can have the same one. */
+  readonly entryId: string;
+  /**
+   * When Redis stored the message, which is the time in `entryId`. A redriven message has the time of its
    * redrive, so a handler that gives up on old messages handles it. A dead letter has the time of the message
    * that failed.
    */
@@ -63,6 +68,7 @@ export interface Message<T = unknown> {
 export interface Delivery {
   message: {
     id: string;
+    entryId: string;
     key: string | null;
     keyBase64?: string;
     shard: number;
@@ -96,6 +102,7 @@ class ReceivedMessage<T> implements Message<T> {
   readonly key: string;
   readonly data!: T;
   readonly id: string;
+  readonly entryId: string;
   readonly shard: number;
   readonly deliveryCount: number;
   readonly fencingToken: number | null;
@@ -113,6 +120,7 @@ class ReceivedMessage<T> implements Message<T> {
     this.#call = call;
     this.key = raw.key ?? this.keyBytes?.toString() ?? "";
     this.id = raw.id;
+    this.entryId = raw.entryId;
     this.shard = raw.shard;
     this.deliveryCount = raw.deliveries;
     this.fencingToken = raw.fencingToken;
@@ -145,7 +153,7 @@ class ReceivedMessage<T> implements Message<T> {
   }
 
   get publishedAt(): Date {
-    this.#publishedAt ??= new Date(Number.parseInt(this.id));
+    this.#publishedAt ??= new Date(Number.parseInt(this.entryId));
     return this.#publishedAt;
   }
 

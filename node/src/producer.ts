@@ -29,7 +29,10 @@ const CALL_TOO_LARGE = "nothing was published: one call takes about 500 MiB or 5
 export interface Published {
   shard: number;
   streamKey: string;
+  /** The `id` that its handler sees, such as `1796000000000-0@3`. */
   id: string;
+  /** The ID that Redis uses, such as `1796000000000-0`. It is unique only within the shard. */
+  entryId: string;
 }
 
 export interface PublishOptions {

@@ -43,7 +43,7 @@ export class Repeater<T> {
     const added = messages.filter((message) => keyOf(message) === key);
     // A message comes again if one of its repeats was declined.
     const isEarlier = ({ message }: Handled<T>) =>
-      !added.some(({ shard, id }) => shard === message.shard && id === message.id);
+      !added.some(({ id }) => id === message.id);
     const earlier = (this.#latest.get(key) ?? []).filter(isEarlier);
     const run = [...earlier, ...added.map((message) => ({ message, deliveryCount: message.deliveryCount }))];
     this.#latest.set(key, run.slice(-EARLIER_MESSAGES));
@@ -58,12 +58,12 @@ function keyOf({ keyBytes, shard }: Message<unknown>): string | number {
 /** Returns a new message, because the handler may have changed the data of the last one. */
 function nextDelivery<T>(handled: Handled<T>, signal: AbortSignal): Message<T> {
   handled.deliveryCount += 1;
-  const { key, keyBytes, id, shard, fencingToken, traceparent, tracestate } = handled.message;
+  const { key, keyBytes, id, entryId, shard, fencingToken, traceparent, tracestate } = handled.message;
   const fields = Object.entries(handled.message.fields).map(([name, bytes]) => {
     return [name, isUtf8(bytes) ? Buffer.from(bytes).toString() : bytes] as const;
   });
   const content = encode({ key, fields: Object.fromEntries(fields) });
-  const message = { ...content, id, shard, deliveries: handled.deliveryCount, fencingToken };
+  const message = { ...content, id, entryId, shard, deliveries: handled.deliveryCount, fencingToken };
   const copy = decode<T>({ message, lastError: null, traceparent, tracestate }, { signal });
   return Object.defineProperty(copy, "keyBytes", { value: keyBytes });
 }

@@ -5,7 +5,7 @@
 import { setTimeout as sleep } from "node:timers/promises";
 
 import { type BatchHandler, Consumer, DEFAULT_MAX_MESSAGES, type Handler } from "./consumer.js";
-import { Declined, RejectedError, RscError } from "./errors.js";
+import { ConfigError, Declined, RejectedError, RscError } from "./errors.js";
 import { Group } from "./group.js";
 import { ClientLog } from "./log.js";
 import { type Content, decode, type Delivery, encode, type Key, type Message } from "./message.js";
@@ -26,7 +26,7 @@ const POLL_MS = 10;
 
 const PROPERTIES = [
   "signal",
-  "id",
+  "entryId",
   "publishedAt",
   "shard",
   "deliveryCount",
@@ -35,17 +35,28 @@ const PROPERTIES = [
 ] as const;
 type Properties = Pick<Message, (typeof PROPERTIES)[number]>;
 
-/** Creates the message that a handler would get for this content. It needs no server. */
+/** Makes each default entry ID new, because an idempotent handler would skip a second message with it. */
+let nextSequence = 0;
+
+/**
+ * Creates the message that a handler would get for this content. It needs no server.
+ *
+ * Its `id` is made of `entryId` and `shard`, and is unique by default.
+ */
 export function createMessage<T>(content: Content<T> & Partial<Properties>): Message<T> {
   checkOptions(content, ["key", "data", "fields", ...PROPERTIES]);
   const {
-    id = `${Date.now()}-0`,
+    entryId = `${Date.now()}-${nextSequence++}`,
     shard = 0,
     deliveryCount = 1,
     fencingToken = 1,
     lastError = null,
   } = content;
-  const message = { ...encode(content), id, shard, deliveries: deliveryCount, fencingToken };
+  if (!/^\d+-\d+$/.test(entryId)) {
+    throw new ConfigError(`entryId: expected milliseconds-sequence, such as "1796000000000-0", not ${entryId}`);
+  }
+  const id = `${entryId}@${shard}`;
+  const message = { ...encode(content), id, entryId, shard, deliveries: deliveryCount, fencingToken };
   const signal = content.signal ?? new AbortController().signal;
   const decoded = decode<T>({ message, lastError, traceparent: null, tracestate: null }, { signal });
   return Object.defineProperty(decoded, "publishedAt", { value: content.publishedAt ?? decoded.publishedAt });

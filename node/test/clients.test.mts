@@ -59,7 +59,7 @@ test("a handler's error is logged with its stack, and named by the test helper",
 });
 
 test("a copy of a message has the properties that are computed on demand", () => {
-  const message = createMessage({ key: "k", data: 1, id: "5-0" });
+  const message = createMessage({ key: "k", data: 1, entryId: "5-0" });
   const { signal, keyBytes, publishedAt, fields, text } = { ...message };
   assert.equal(signal, message.signal);
   assert.deepEqual([keyBytes, publishedAt], [Buffer.from("k"), new Date(5)]);

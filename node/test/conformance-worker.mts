@@ -18,9 +18,11 @@ function mapValues<T, U>(
   return Object.fromEntries(Object.entries(values).map(([name, value]) => [name, convert(value, name)]));
 }
 
-function describe({ id, keyBytes, data, fields, deliveryCount, lastError, traceparent }: rsc.Message) {
+function describe(message: rsc.Message) {
+  const { id, entryId, keyBytes, data, fields, deliveryCount, lastError, traceparent } = message;
   return {
     id,
+    entryId,
     key: encode(keyBytes!),
     data,
     fields: mapValues(fields, encode),

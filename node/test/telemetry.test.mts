@@ -31,7 +31,7 @@ test("pino gets its own client's lines, with fields and the handler's error and 
   const orders = await deployment.createStream("orders", "billing");
   const other = createPino();
   await (await deployment.createStream("invoices")).producer({ logger: other.logger }).start();
-  const { id, streamKey } = await orders.publish("customer-7", 1);
+  const { entryId, streamKey } = await orders.publish("customer-7", 1);
   const { lines, logger } = createPino();
   let spanId: string | undefined;
   const handler = () => {
@@ -43,7 +43,7 @@ test("pino gets its own client's lines, with fields and the handler's error and 
   const [failure, ...others] = lines.filter((line) => line.err);
   assert.deepEqual(
     [failure?.level, failure?.group, failure?.shard, failure?.id, failure?.key, failure?.err.code, others],
-    [50, "billing", streamKey, id, "customer-7", "E_LONG", []],
+    [50, "billing", streamKey, entryId, "customer-7", "E_LONG", []],
   );
   assert.ok(spanId && failure?.spanId === spanId);
   assert.ok(lines.some((line) => line.level === 30));

@@ -1,10 +1,17 @@
-// The option `repeat` of the test helpers.
+// The test helpers: the IDs of constructed messages, and the option `repeat`.
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
 import { type Message, Permanent } from "redis-stream-coordinator";
-import { Deployment } from "redis-stream-coordinator/testing";
+import { createMessage, Deployment } from "redis-stream-coordinator/testing";
+
+test("constructed messages have IDs of their own", () => {
+  const ids = Array.from({ length: 100 }, () => createMessage({ key: "k" }).id);
+  assert.equal(new Set(ids).size, 100);
+  assert.equal(createMessage({ key: "k", entryId: "5-1", shard: 3 }).id, "5-1@3");
+  assert.throws(() => createMessage({ key: "k", entryId: "5-1@3" }), { name: "ConfigError" });
+});
 
 test("repeat delivers runs of each key again", async () => {
   await using deployment = await Deployment.start();

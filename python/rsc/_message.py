@@ -24,7 +24,7 @@ from ._fields import (
     encode_content,
     encode_key,
 )
-from .errors import Declined, DecodeError, ForkError, InvalidMessageError, Permanent, ShardLostError
+from .errors import ConfigError, Declined, DecodeError, ForkError, InvalidMessageError, Permanent, ShardLostError
 
 T = TypeVar("T")
 
@@ -34,8 +34,9 @@ _sequence = itertools.count()
 
 _EPOCH = datetime.fromtimestamp(0, UTC)
 _MILLISECOND = timedelta(milliseconds=1)
-# An entry ID whose time a `datetime` can hold.
-_ID_WITH_TIME = re.compile(r"(\d{1,14})-\d+")
+_ENTRY_ID = re.compile(r"([0-9]+)-[0-9]+")
+# A `datetime` can hold every time with this many digits of milliseconds.
+_MAX_TIME_DIGITS = 14
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +53,7 @@ class Shard:
 class _Constructed:
     """Takes the place of `_native.Message` in a message that the application has constructed."""
 
-    _id: str
+    _entry_id: str
     _published_at: datetime
     _key: bytes | None
     _fields: dict[str, bytes]
@@ -67,7 +68,10 @@ class _Constructed:
     _lease_remaining: float
 
     def id(self) -> str:
-        return self._id
+        return f"{self._entry_id}@{self._shard}"
+
+    def entry_id(self) -> str:
+        return self._entry_id
 
     def published_at(self) -> datetime:
         return self._published_at
@@ -124,7 +128,7 @@ class Message:
         data: object = NO_DATA,
         *,
         fields: Fields | None = None,
-        id: str | None = None,
+        entry_id: str | None = None,
         published_at: datetime | None = None,
         shard: int = 0,
         stream_key: str | None = None,
@@ -141,17 +145,19 @@ class Message:
 
         `key`, `data` and `fields` are as in `Producer.publish`, but `key` may be `None` and the
         content may be empty, as in an entry from another producer. The other arguments set the
-        property of the same name. By default, the ID is unique, `published_at` is the time in the
-        ID or else now, and the stream key is `test:{shard}`.
+        property of the same name. `id` is made of `entry_id` and `shard`. By default, it is
+        unique, `published_at` is the time in `entry_id` or else now, and the stream key is
+        `test:{shard}`.
 
         Raises:
             TypeError, ConfigError, InvalidMessageError: An argument is invalid.
         """
+        time_in_id = None if entry_id is None else _time_in(entry_id)
         if published_at is None:
-            published_at = _time_in(check.optional_text("id", id)) or datetime.now(UTC)
+            published_at = time_in_id or datetime.now(UTC)
         published_at = check.instance("published_at", published_at, datetime).astimezone(UTC)
-        if id is None:
-            id = f"{(published_at - _EPOCH) // _MILLISECOND}-{next(_sequence)}"
+        if entry_id is None:
+            entry_id = f"{(published_at - _EPOCH) // _MILLISECOND}-{next(_sequence)}"
         if stream_key is None:
             stream_key = f"test:{shard}"
         pairs = encode_content(data, fields)
@@ -161,7 +167,7 @@ class Message:
         self._fields = None
         self._data = NO_DATA
         self._raw = _Constructed(
-            _id=check.text("id", id),
+            _entry_id=entry_id,
             _published_at=published_at,
             _key=None if key is None else encode_key(key),
             _fields={decode_text(name): value for name, value in pairs},
@@ -181,12 +187,23 @@ class Message:
 
     @property
     def id(self) -> str:
-        """The entry ID, such as `1796000000000-0`. It is unique within the shard."""
+        """Identifies the message in its stream: `<entry ID>@<shard>`, as in `1796000000000-0@3`.
+
+        A retry or a replay keeps it. A second publish or a redrive gets a new one.
+        """
         return self._raw.id()
 
     @property
+    def entry_id(self) -> str:
+        """The ID that Redis and the log use, such as `1796000000000-0`.
+
+        Messages in other shards can have the same one, so recognize a repeat by `id`.
+        """
+        return self._raw.entry_id()
+
+    @property
     def published_at(self) -> datetime:
-        """When Redis stored the message, in UTC. It is the time in the ID.
+        """When Redis stored the message, in UTC. It is the time in the entry ID.
 
         A redriven message has the time of its redrive, so a handler that gives up on old messages
         handles it. A dead letter has the time of the message that failed.
@@ -428,9 +445,12 @@ class Delivery(Message):
                     batch.cancel()
 
 
-def _time_in(id: str | None) -> datetime | None:
-    match = _ID_WITH_TIME.fullmatch(id or "")
-    return _EPOCH + int(match[1]) * _MILLISECOND if match else None
+def _time_in(entry_id: str) -> datetime | None:
+    """Checks an entry ID, and returns its time if a `datetime` can hold it."""
+    match = _ENTRY_ID.fullmatch(check.text("entry_id", entry_id))
+    if match is None:
+        raise ConfigError("entry_id must be milliseconds-sequence, such as 1796000000000-0")
+    return _EPOCH + int(match[1]) * _MILLISECOND if len(match[1]) <= _MAX_TIME_DIGITS else None
 
 
 def received(raw: _native.Message) -> Message:

@@ -13,7 +13,7 @@ from ._message import Message
 from ._settings import Credentials, RedisSettings, Urls, connection, native_options
 from .errors import BatchPublishError, ForkError, ProducerClosedError, PublishError
 
-_Outcomes: TypeAlias = list[tuple[int, str, str] | PublishError]
+_Outcomes: TypeAlias = list[tuple[int, str, str, str] | PublishError]
 _Encoded: TypeAlias = tuple[bytes, EncodedFields]
 
 
@@ -24,6 +24,9 @@ class Published:
     shard: int
     stream_key: str
     id: str
+    """The `Message.id` that its handler sees, such as `1796000000000-0@3`."""
+    entry_id: str
+    """The ID that Redis uses, such as `1796000000000-0`. It is unique only within the shard."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -70,11 +70,11 @@ class Repeater:
             by_key.setdefault(key, []).append(message)
         for key, new in by_key.items():
             # A message comes again if one of its repeats was declined.
-            new_ids = {(message.shard, message.id) for message in new}
+            new_ids = {message.id for message in new}
             run = [
                 handled
                 for handled in self._latest.get(key, [])
-                if (handled.message.shard, handled.message.id) not in new_ids
+                if handled.message.id not in new_ids
             ]
             run += [_Handled(message, message.delivery_count) for message in new]
             self._latest[key] = run[-_EARLIER_MESSAGES:]
@@ -99,7 +99,7 @@ def _next_delivery(handled: _Handled) -> Message:
     return Message(
         message.key,
         fields=message.fields,
-        id=message.id,
+        entry_id=message.entry_id,
         shard=message.shard,
         stream_key=message.stream_key,
         member_id=message.member_id,

@@ -393,7 +393,7 @@ def _dead_letter(entry: list[bytes]) -> Message:
     return Message(
         fields.get(b"rsc-key", fields.get(b"rsc-field-key")),
         fields={name: value for name, value in fields.items() if name not in _METADATA},
-        id=fields[b"rsc-id"].decode(),
+        entry_id=fields[b"rsc-id"].decode(),
         shard=int(stream_key.rpartition(":")[2]),
         stream_key=stream_key,
         delivery_count=max(int(fields[b"rsc-deliveries"]), 1),

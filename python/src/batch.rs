@@ -44,6 +44,10 @@ impl Message {
         self.message.id()
     }
 
+    fn entry_id(&self) -> &str {
+        self.message.entry_id()
+    }
+
     fn published_at(&self) -> SystemTime {
         self.message.published_at()
     }
@@ -225,7 +229,7 @@ impl Batch {
                 _ if matches!(interrupted, Interrupted::CancelledOnRequest) => {}
                 Ok(()) => tracing::warn!(
                     stream = self.name.stream, group = self.name.group, shard = first.stream_key(),
-                    key = first.printable_key(), id = first.id(),
+                    key = first.printable_key(), id = first.entry_id(),
                     reason = %interrupted,
                     "acknowledgement rejected"
                 ),
@@ -233,7 +237,7 @@ impl Batch {
                 Err(error) if is_raised(&error) && matches!(interrupted, Interrupted::Cancelled) => {
                     tracing::warn!(
                         stream = self.name.stream, group = self.name.group, shard = first.stream_key(),
-                        key = first.printable_key(), id = first.id(), %error,
+                        key = first.printable_key(), id = first.entry_id(), %error,
                         "handler raised an exception after it was cancelled"
                     )
                 }

@@ -40,7 +40,7 @@ type Bytes<'py> = Bound<'py, pyo3::types::PyBytes>;
 
 #[derive(IntoPyObject)]
 enum Outcome {
-    Published(u32, String, String),
+    Published(u32, String, String, String),
     #[pyo3(transparent)]
     Failed(Failure),
 }
@@ -48,7 +48,9 @@ enum Outcome {
 impl From<Result<Published, PublishError>> for Outcome {
     fn from(result: Result<Published, PublishError>) -> Self {
         match result {
-            Ok(published) => Outcome::Published(published.shard, published.stream_key, published.id),
+            Ok(Published { shard, stream_key, id, entry_id }) => {
+                Outcome::Published(shard, stream_key, id, entry_id)
+            }
             Err(error) => Outcome::Failed(error.into()),
         }
     }

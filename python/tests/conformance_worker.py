@@ -33,6 +33,7 @@ def finish(result: Any) -> Any:
 def describe(message: rsc.Message) -> dict[str, object]:
     return {
         "id": message.id,
+        "entryId": message.entry_id,
         "key": b64encode((message.key or "").encode(errors="surrogateescape")).decode(),
         "data": message.data,
         "fields": {name: b64encode(value).decode() for name, value in message.fields.items()},
@@ -118,7 +119,8 @@ def publish(command: Any, options: Any) -> object:
         fields = {name: b64decode(value) for name, value in first["fields"].items()}
         extras = {"fields": fields, "traceparent": command.get("traceparent")}
         published = finish(producer.publish(b64decode(first["key"]), first["data"], **extras))
-        return [{"shard": published.shard, "streamKey": published.stream_key, "id": published.id}]
+        ids = {"id": published.id, "entryId": published.entry_id}
+        return [{"shard": published.shard, "streamKey": published.stream_key, **ids}]
     finally:
         finish(producer.close())
 

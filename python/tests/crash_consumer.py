@@ -44,7 +44,7 @@ def callback(event: str) -> Any:
 
 
 def log_message(event: str, message: rsc.Message) -> None:
-    fields = {"id": message.id, "deliveries": message.delivery_count}
+    fields = {"id": message.entry_id, "deliveries": message.delivery_count}
     fields |= {"key": message.key or "", "sequence": message.json("sequence")}
     with lock:
         if not message.is_current:

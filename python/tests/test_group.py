@@ -78,4 +78,4 @@ def test_constructed_message_has_a_publish_time() -> None:
     assert rsc.Message("k").published_at.timestamp() == pytest.approx(time.time(), abs=60)
     earlier = datetime(2020, 1, 2, 3, 4, 5, 6000, UTC)
     assert rsc.Message("k", published_at=earlier).published_at == earlier
-    assert rsc.Message("k", id="1577934245006-3").published_at == earlier
+    assert rsc.Message("k", entry_id="1577934245006-3").published_at == earlier

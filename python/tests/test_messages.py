@@ -125,7 +125,7 @@ def test_has_a_default_for_every_property() -> None:
 
 def test_sets_every_property() -> None:
     values: dict[str, Any] = {
-        "id": "5-1",
+        "entry_id": "5-1",
         "shard": 3,
         "stream_key": "orders:3",
         "member_id": "m",
@@ -139,6 +139,9 @@ def test_sets_every_property() -> None:
     }
     message = rsc.Message("a", {"n": 0}, **values)
     assert {name: getattr(message, name) for name in values} == values
+    assert message.id == "5-1@3"
+    with pytest.raises(rsc.ConfigError, match=r"^entry_id must be"):
+        rsc.Message("a", entry_id=message.id)
     for name in values:
         wrong: dict[str, Any] = {name: b""}
         with pytest.raises(TypeError, match=f"^{name} must be"):
@@ -149,6 +152,9 @@ def test_stores_structured_values_as_json() -> None:
     values: dict[str, Any] = {"dict": {"é\ud800": [None]}, "int": 0, "float": 1.5, "bool": False}
     message = rsc.Message("a", fields=values)
     assert {name: message.json(name) for name in values} == values
+    assert message.id == "5-1@3"
+    with pytest.raises(rsc.ConfigError, match=r"^entry_id must be"):
+        rsc.Message("a", entry_id=message.id)
     assert message.text("bool") == "false"
     with pytest.raises(TypeError, match="field 'tags' as JSON"):
         rsc.Message("a", fields={"tags": [object()]})

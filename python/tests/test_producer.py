@@ -28,7 +28,7 @@ def test_round_trips_text_and_binary_data(stream: Stream) -> None:
         )
         assert producer.health().shard_count == 1
         with next(consumer) as message:
-            assert published == rsc.Published(message.shard, message.stream_key, message.id)
+            assert published == rsc.Published(0, message.stream_key, message.id, message.entry_id)
             assert (message.traceparent, message.tracestate) == (PARENT, "a=b")
             assert (message.key, message.text("text")) == ("\x00\udcff", "é")
             assert message.data is None
@@ -64,7 +64,7 @@ def test_starts_again_after_a_failed_start(urls: tuple[str, str], new_stream: An
 
 def test_threads_share_a_producer(stream: Stream) -> None:
     def publish(key: int) -> list[str]:
-        return [producer.publish(key, n).id for n in range(50)]
+        return [producer.publish(key, n).entry_id for n in range(50)]
 
     with stream.producer() as producer, ThreadPoolExecutor() as pool:
         ids = list(pool.map(publish, range(4)))

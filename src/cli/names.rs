@@ -9,6 +9,7 @@
 use std::ffi::OsString;
 
 use clap::{Arg, Command};
+use rsc_client::message_id;
 use rsc_protocol::monitoring::EntryId;
 
 /// Returns `arguments`, which start with the program's name, with `STREAM/GROUP` as two words.
@@ -67,7 +68,8 @@ pub(super) fn has_value_name(arg: &Arg, name: &str) -> bool {
 /// `operands` that the command takes after the group.
 fn starts_with_group(words: &[OsString], operands: &[&Arg]) -> bool {
     let Some(first) = words.first() else { return false };
-    let is_id = first.to_str().is_some_and(|word| word.parse::<EntryId>().is_ok());
+    let word = first.to_str().unwrap_or_default();
+    let is_id = word.parse::<EntryId>().is_ok() || message_id::parse(word).is_some();
     if is_id && operands.iter().any(|operand| has_value_name(operand, "ID")) {
         return false;
     }

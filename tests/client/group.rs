@@ -113,7 +113,7 @@ async fn fails_over_and_pages_through_dead_letters() {
     let ports = [1, 2, 3, 4, 5, 6, 7, daemon.port()];
 
     let letters = client("app", &ports).dead_letters("old", 1_200).await.unwrap();
-    assert_eq!((letters.len(), letters[1_199].id()), (1_200, "1200-0"));
+    assert_eq!((letters.len(), letters[1_199].id()), (1_200, "1200-0@0"));
     assert_eq!(client("app", &ports).redrive("old").await.unwrap(), 1_500);
     let refused = client("publisher", &ports).key_status("acme").await.unwrap_err();
     assert_eq!(refused.code(), Some(ErrorCode::Forbidden));

@@ -23,7 +23,7 @@ async fn main() -> Result<(), BoxError> {
         .on_revoked(|shard: Shard| async move { println!("- {}", shard.stream_key()) })
         .on_lost(|shard: Shard| async move { println!("! {}", shard.stream_key()) })
         .start(|message: Message| async move {
-            println!("{} {} {} fields", message.stream_key(), message.id(), message.fields().len());
+            println!("{} {} {} fields", message.stream_key(), message.entry_id(), message.fields().len());
             Ok::<(), BoxError>(())
         })
         .await?;

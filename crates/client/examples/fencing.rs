@@ -62,7 +62,7 @@ async fn main() -> Result<(), BoxError> {
     while !is_repeated {
         for delivery in second.receive(1).await.ok_or("the consumer stopped")? {
             write(&mut database, &table, &delivery).await?;
-            is_repeated = delivery.shard() == delayed.shard() && delivery.id() == delayed.id();
+            is_repeated = delivery.id() == delayed.id();
             delivery.ack()?;
         }
     }

@@ -21,7 +21,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     for number in 0..100 {
         let key = format!("customer-{}", number % 10);
         match producer.publish(&key, &Order { number }).await {
-            Ok(published) => println!("{key}: {} {}", published.stream_key, published.id),
+            Ok(published) => println!("{key}: {} {}", published.stream_key, published.entry_id),
             Err(error) if error.may_be_published() => println!("{key}: outcome unknown: {error}"),
             Err(error) => println!("{key}: {error}"),
         }

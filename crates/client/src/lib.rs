@@ -23,6 +23,8 @@ pub mod group;
 #[doc(hidden)]
 pub mod http;
 #[doc(hidden)]
+pub mod message_id;
+#[doc(hidden)]
 pub mod options;
 pub mod producer;
 #[doc(hidden)]

@@ -45,7 +45,7 @@ export function durationField(label, ms, unitMs, hint) {
 
 /** Creates a field for a position in a stream. `value` converts an age; the API checks any other text. */
 export function positionField(label, properties, hint = "") {
-  const forms = "earliest, latest, an age such as 5m, a time such as 2026-01-31T12:00:00Z, or a message ID.";
+  const forms = "earliest, latest, an age such as 5m, a time such as 2026-01-31T12:00:00Z, or an entry ID.";
   const { input, element } = textField(label, "", { spellcheck: "false", ...properties }, `${forms} ${hint}`);
   let position = input.value || null;
   // An age is converted only once, so that a change has the position that its preview had.

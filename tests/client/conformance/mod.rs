@@ -33,6 +33,7 @@ macro_rules! suite {
                 consuming::with_handoff_wait_a_job_keeps_only_its_key,
                 consuming::keys_continue_at_once_after_a_crash,
                 operating::bytes_arrive_exactly,
+                operating::id_identifies_a_message,
                 operating::failed_message_stops_only_its_key_in_a_batch,
                 operating::group_acts_on_one_key,
                 operating::skip_cancels_the_handler,

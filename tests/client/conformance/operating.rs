@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use rsc_protocol::hash::shard_of;
 use rsc_testkit::{Daemon, wait_until};
 use serde_json::{Value, json};
 
@@ -27,12 +28,11 @@ pub(super) async fn bytes_arrive_exactly(language: Language) {
     let fields = json!({ "bytes": base64(BINARY), "é": base64(&large), "empty": "" });
     let mut command = publish(json!({}), json!({ "key": base64(BINARY), "data": data, "fields": fields }));
     command["traceparent"] = TRACEPARENT.into();
-    let published = fixture.worker().ask(command).await;
+    fixture.worker().ask(command).await;
 
     let entries: Vec<(String, BTreeMap<String, Vec<u8>>)> =
         fixture.redis.query(&["XRANGE", "orders:0", "-", "+"]);
-    let (id, stored) = &entries[0];
-    assert_eq!(published, json!([{ "shard": 0, "streamKey": "orders:0", "id": id }]));
+    let (_, stored) = &entries[0];
     assert!(stored["rsc-key"] == BINARY && stored["bytes"] == BINARY && stored["é"] == large.as_bytes());
     assert_eq!(serde_json::from_slice::<Value>(&stored["data"]).unwrap(), data);
 
@@ -40,10 +40,38 @@ pub(super) async fn bytes_arrive_exactly(language: Language) {
     let mut expected = fields;
     expected["data"] = base64(&stored["data"]).into();
     assert!(received.key == base64(BINARY) && received.fields == expected, "the bytes have changed");
-    assert_eq!(
-        (&received.id, &received.data, received.traceparent.as_deref()),
-        (id, &data, Some(TRACEPARENT))
-    );
+    assert_eq!((&received.data, received.traceparent.as_deref()), (&data, Some(TRACEPARENT)));
+}
+
+pub(super) async fn id_identifies_a_message(language: Language) {
+    let fixture = Fixture::start(language, 2).await;
+    let operator = fixture.worker();
+    // Redis counts on from a last ID that lies in the future, so both messages get this entry ID.
+    let entry_id = "4000000000000-1";
+    let key_of = |shard| {
+        ["a", "b", "c", "d", "e"].into_iter().find(|key| shard_of(key.as_bytes(), 2) == Some(shard)).unwrap()
+    };
+    let keys_and_ids = [(key_of(0), "4000000000000-1@0"), (key_of(1), "4000000000000-1@1")];
+    for (shard, (key, id)) in keys_and_ids.into_iter().enumerate() {
+        let stream_key = format!("orders:{shard}");
+        fixture.redis.exec(&["XSETID", &stream_key, "4000000000000-0"]);
+        let mut failing = message(key, shard);
+        failing["fields"]["action"] = base64(r#"{"outcome": "fail"}"#).into();
+        let expected = json!([{ "shard": shard, "streamKey": stream_key, "id": id, "entryId": entry_id }]);
+        assert_eq!(operator.ask(publish(json!({}), failing)).await, expected);
+    }
+
+    let consumer = fixture.consume(json!({ "maxDeliveries": 2, "retryDelay": 10 }));
+    let calls = consumer.wait_for_calls(4).await;
+    fixture.dead_letters(2).await;
+    for (key, id) in keys_and_ids {
+        let attempts =
+            calls.iter().flat_map(|call| &call.messages).filter(|message| message.key == base64(key));
+        let ids = attempts.map(|message| (message.id.as_str(), message.entry_id.as_str()));
+        assert_eq!(Vec::from_iter(ids), [(id, entry_id); 2]);
+        let letters = operator.ask(json!({ "command": "deadLetters", "key": base64(key) })).await;
+        assert_eq!([&letters[0]["id"], &letters[0]["entryId"]], [id, entry_id]);
+    }
 }
 
 pub(super) async fn failed_message_stops_only_its_key_in_a_batch(language: Language) {
@@ -74,7 +102,6 @@ pub(super) async fn group_acts_on_one_key(language: Language) {
     assert_eq!(ask("skip").await, 3);
     wait_until("all are skipped", async || ask("deadLetters").await.as_array().unwrap().len() == 3).await;
     let first = &ask("deadLetters").await[0];
-    assert_eq!(first["id"], consumer.calls()[0].messages[0].id);
     assert_eq!((&first["key"], &first["data"]), (&base64(BINARY).into(), &0.into()));
     fixture.open_gate();
     assert_eq!(ask("redrive").await, 3);

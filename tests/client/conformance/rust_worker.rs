@@ -10,7 +10,7 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use rsc_client::consumer::{BoxError, Consumer, Declined, Message, Order, Permanent};
 use rsc_client::group::{Group, SkipOptions};
-use rsc_client::producer::{self, Producer};
+use rsc_client::producer::{self, Producer, Published};
 use rsc_client::{ConnectionSettings, ErrorClass, RequestError, StartError};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -191,6 +191,7 @@ fn describe(message: &Message) -> Value {
     let fields = message.fields().map(|(name, value)| (String::from_utf8_lossy(name), encode(value)));
     json!({
         "id": message.id(),
+        "entryId": message.entry_id(),
         "key": message.key().map(encode),
         "data": message.parse::<Value>().unwrap(),
         "fields": BTreeMap::from_iter(fields),
@@ -225,8 +226,8 @@ async fn publish(command: &Value) -> Result<Value, StartError> {
     let messages = command["messages"].as_array().unwrap().iter().map(convert).collect();
     let results = builder.start().await?.publish_batch(messages).await;
     Ok(match &results[..] {
-        [Ok(published)] => {
-            json!([{ "shard": published.shard, "streamKey": published.stream_key, "id": published.id }])
+        [Ok(Published { shard, stream_key, id, entry_id })] => {
+            json!([{ "shard": shard, "streamKey": stream_key, "id": id, "entryId": entry_id }])
         }
         [Err(error)] => json!({ "class": error.class(), "isRetryable": error.is_retryable() }),
         _ => {

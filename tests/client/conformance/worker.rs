@@ -31,6 +31,7 @@ pub(super) enum Language {
 #[serde(rename_all = "camelCase")]
 pub(super) struct Received {
     pub(super) id: String,
+    pub(super) entry_id: String,
     pub(super) key: String,
     pub(super) data: Value,
     pub(super) fields: Value,

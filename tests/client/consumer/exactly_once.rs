@@ -36,7 +36,7 @@ async fn documented_script_applies_each_message_once() {
     let calls = Arc::new(AtomicU64::new(0));
     let in_handler = apply.clone();
     let handler = move |message: Message| {
-        let applying = in_handler(message.id().to_owned(), number(&message));
+        let applying = in_handler(message.entry_id().to_owned(), number(&message));
         let calls = Arc::clone(&calls);
         async move {
             applying.await?;

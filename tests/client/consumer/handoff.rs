@@ -342,7 +342,7 @@ async fn key_is_repeated_in_order_if_redis_loses_the_result() {
         b.consumer().health().await.shards.iter().any(|shard| shard.parked > 0)
     })
     .await;
-    let job_id = job.id().to_owned();
+    let job_id = job.entry_id().to_owned();
     let owner: String = test.redis.query(&["HGET", FENCE, "owner:g"]);
     job.ack().unwrap();
     let next = b.receive(1).await.unwrap().remove(0);

@@ -197,7 +197,7 @@ async fn skip_of_a_call_that_succeeds_leaves_no_dead_letter() {
         wait_for_row(&daemon, |row| row.is_skipped).await;
         gate.add_permits(1);
     };
-    let command = format!("skip orders g --shard 0 --id {}", ids[0]);
+    let command = format!("skip orders g --id {}@0", ids[0]);
     let (output, ()) = tokio::join!(rsc(&daemon, &command), succeed);
     assert!(output.contains("was not skipped, because it was handled first"), "{output}");
     assert_eq!((log.numbers(), dead_letters(&redis).len()), (vec![0], 0));

@@ -73,7 +73,8 @@ async fn batches_concurrent_calls_in_submission_order() {
     let mut calls: Vec<_> = (1..=500).map(|n| publish(&clones[n as usize % 2], "key", n).boxed()).collect();
     calls.iter_mut().for_each(|call| assert!(call.now_or_never().is_none()));
     redis.resume();
-    let ids: Vec<String> = join_all(calls).await.into_iter().map(|outcome| outcome.unwrap().id).collect();
+    let ids: Vec<String> =
+        join_all(calls).await.into_iter().map(|outcome| outcome.unwrap().entry_id).collect();
     assert!(numbers(&redis).into_iter().eq(0..=500));
     let range: StreamRangeReply = redis.query(&["XRANGE", "orders:0", "-", "+"]);
     assert!(range.ids.iter().skip(1).map(|entry| &entry.id).eq(&ids), "each call gets its own ID");

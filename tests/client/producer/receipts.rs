@@ -60,7 +60,7 @@ async fn lost_reply_is_replaced_by_the_stored_one() {
     let fixture = Fixture::new(SINGLE, |builder| builder).await;
     let outcomes = fixture.publish_and_lose_reply(async || ()).await;
     let entries: Vec<(String, Vec<String>)> = fixture.redis.query(&["XRANGE", "orders:0", "-", "+"]);
-    let ids = outcomes.into_iter().map(|outcome| outcome.unwrap().id);
+    let ids = outcomes.into_iter().map(|outcome| outcome.unwrap().entry_id);
     assert!(entries.into_iter().skip(1).map(|(id, _)| id).eq(ids));
     let [receipt] = &fixture.receipts()[..] else { panic!("{:?}", fixture.receipts()) };
     assert!(fixture.redis.query::<i64>(&["PTTL", receipt]) > 0);

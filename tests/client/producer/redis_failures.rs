@@ -55,7 +55,7 @@ impl Fixture {
 }
 
 async fn publish(producer: &Producer) -> Result<String, PublishError> {
-    producer.publish_fields("key", [("field", "value")]).await.map(|published| published.id)
+    producer.publish_fields("key", [("field", "value")]).await.map(|published| published.entry_id)
 }
 
 #[tokio::test]

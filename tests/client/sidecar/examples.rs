@@ -69,7 +69,7 @@ async fn check(application: &mut Command) {
         .iter()
         .map(|data| serde_json::from_str(data).unwrap())
         .collect();
-    let invoice = |id: &str, amount: u32| json!({"order": format!("0/{id}"), "amount": amount});
+    let invoice = |id: &str, amount: u32| json!({"order": format!("{id}@0"), "amount": amount});
     assert_eq!(invoices, [invoice(&ids[0], 12), invoice(&ids[1], 5)]);
     assert_eq!(read("invoice-events:0", "rsc-key").await, [KEY; 2]);
     assert_eq!(read("orders:g:dlq", "rsc-error").await, ["HTTP 422: an order needs a key and an amount"]);

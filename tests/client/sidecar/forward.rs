@@ -125,7 +125,7 @@ async fn posts_any_message_as_documented() {
     requests.sort_by_key(|request| request["body"]["id"].to_string());
     let token = requests[0]["body"]["fencingToken"].as_u64().unwrap();
     let expected = json!({
-        "id": "1-0", "key": "customer-7", "shard": 0, "deliveries": 1, "fencingToken": token,
+        "id": "1-0@0", "entryId": "1-0", "key": "customer-7", "shard": 0, "deliveries": 1, "fencingToken": token,
         "publishedAt": "1970-01-01T00:00:00.001Z",
         "fields": {"amount": "12", "caf\\xe9": "\"\n"}, "binaryFields": {"image": "/wAB"},
     });

@@ -69,7 +69,8 @@ async fn publishes_in_order_and_returns_each_outcome() {
     ));
     let response = post(&publish, &format!("{JSON}traceparent: {parent}\r\ntracestate: a=b\r\n"), body).await;
     let entries: Vec<(String, Vec<Vec<u8>>)> = fixture.redis.command(&["XRANGE", "orders:0", "-", "+"]).await;
-    let outcomes: Value = entries.iter().map(|(id, _)| json!({ "shard": 0, "id": id })).collect();
+    let outcomes: Value =
+        entries.iter().map(|(id, _)| json!({ "shard": 0, "id": format!("{id}@0"), "entryId": id })).collect();
     assert_eq!((response.status, response.json()), (200, outcomes));
     let fields: [&[u8]; 6] = [b"z", "é".as_bytes(), b"a", b"", b"raw", b"\xff\0"];
     assert_eq!(entries[0].1[..6], fields);

@@ -4,6 +4,7 @@ mod api;
 mod args;
 mod commands;
 mod error;
+mod ids;
 mod output;
 mod prompt;
 mod times;

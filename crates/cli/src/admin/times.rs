@@ -1,5 +1,6 @@
 //! Parses the options that take a length of time or a point in time.
 
+use rsc_client::message_id;
 use rsc_process::time::local_time;
 use rsc_protocol::Timestamp;
 use rsc_protocol::controls::Position;
@@ -20,8 +21,12 @@ pub(crate) fn parse_position(text: &str) -> Result<Position, &'static str> {
     if let Ok(position) = text.parse() {
         return Ok(position);
     }
+    // It would be unclear whether the other shards move too, and a seek can skip their messages.
+    if message_id::parse(text).is_some() {
+        return Err("a position applies to every selected shard, so give only the entry ID before the @");
+    }
     let age_ms = parse_distance(text).ok_or(
-        "expected earliest, latest, an age such as 5m, a time such as 2026-01-31T12:00:00Z, or a message ID \
+        "expected earliest, latest, an age such as 5m, a time such as 2026-01-31T12:00:00Z, or an entry ID \
          such as 1700000000000-0",
     )?;
     Ok(Position::Time(Timestamp::from_millis(local_time().as_millis().saturating_sub(age_ms).max(0))))

@@ -352,7 +352,7 @@ fn log_line<'a>(sequence: u64, key: &'a [u8], outcome: &'a Result<Published, Pub
         key: Key::new(key),
         shard: published.map(|published| published.shard),
         stream: published.map(|published| published.stream_key.as_str()),
-        id: published.map(|published| published.id.as_str()),
+        id: published.map(|published| published.entry_id.as_str()),
         error: error.map(ToString::to_string),
         may_be_published: error.map(PublishError::may_be_published),
     }

@@ -2,7 +2,7 @@
 
 use std::error::Error;
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 
 use futures_util::future::BoxFuture;
@@ -13,6 +13,7 @@ use thiserror::Error;
 
 use super::lease::ShardLease;
 use crate::clock::{MAX_DURATION, system_time};
+use crate::message_id;
 
 /// A type-erased handler error.
 pub type BoxError = Box<dyn Error + Send + Sync>;
@@ -131,6 +132,8 @@ pub enum DecodeError {
 pub struct Message {
     pub(super) lease: Arc<ShardLease>,
     pub(super) entry: Arc<Entry>,
+    /// Formatted on first use, because many handlers never read it.
+    pub(super) id: OnceLock<String>,
     /// Fixed at the delivery, so that a handler that runs too long does not get a later token.
     pub(super) fencing_token: Option<FencingToken>,
     pub(super) delivery_count: u64,
@@ -150,13 +153,24 @@ impl Message {
         &self.lease.stream_key
     }
 
-    /// Returns the entry ID, in the form `milliseconds-sequence`.
+    /// Returns the ID that identifies the message in its stream: `<entry ID>@<shard>`, such as
+    /// `1796000000000-0@3`.
+    ///
+    /// A retry or a replay keeps it. A second publish or a redrive gets a new one.
     #[must_use]
     pub fn id(&self) -> &str {
+        self.id.get_or_init(|| message_id::format(self.entry_id(), self.shard()))
+    }
+
+    /// Returns the ID that Redis and the log use, such as `1796000000000-0`.
+    ///
+    /// Messages in other shards can have the same one, so recognize a repeat by [`id`](Self::id).
+    #[must_use]
+    pub fn entry_id(&self) -> &str {
         &self.entry.id
     }
 
-    /// Returns when Redis stored the message, which is the time in its [ID](Self::id).
+    /// Returns when Redis stored the message, which is the time in its [entry ID](Self::entry_id).
     ///
     /// A redriven message has the time of its redrive, so a handler that gives up on old messages
     /// handles it. A dead letter has the time of the message that failed.
@@ -347,7 +361,7 @@ mod tests {
     }
 
     fn parse_error(field: &str, document: &str) -> String {
-        let message = Message::builder().id(5, 0).field(field, document).build();
+        let message = Message::builder().entry_id(5, 0).field(field, document).build();
         message.parse::<Order>().unwrap_err().to_string()
     }
 
@@ -362,7 +376,7 @@ mod tests {
     fn parse_error_names_the_field() {
         assert_eq!(
             parse_error("data", r#"{"id":1,"items":[{"price":1},{"price":null}]}"#),
-            "failed to decode field \"data\" of message 5-0 in test:0: items[1].price: invalid type: null, \
+            "failed to decode field \"data\" of message 5-0@0 in test:0: items[1].price: invalid type: null, \
              expected u32 at line 1 column 42"
         );
         assert!(parse_error("data", r#"{"id":1}"#).contains("missing field `items`"));

@@ -1,7 +1,7 @@
 //! Builds messages for the unit tests of a handler.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use rsc_consumer_core::{Entry, Field, Lease, Phase};
 use rsc_protocol::keys::shard_key;
@@ -18,7 +18,7 @@ use crate::clock::wall_millis;
 #[must_use = "a builder does nothing until `build` is called"]
 pub struct MessageBuilder {
     fields: Vec<Field>,
-    id: Option<EntryId>,
+    entry_id: Option<EntryId>,
     stream: String,
     shard: u32,
     member_id: String,
@@ -50,7 +50,7 @@ impl Message {
     pub fn builder() -> MessageBuilder {
         MessageBuilder {
             fields: Vec::new(),
-            id: None,
+            entry_id: None,
             stream: "test".to_owned(),
             shard: 0,
             member_id: "test".to_owned(),
@@ -85,11 +85,12 @@ impl MessageBuilder {
         self
     }
 
-    /// Sets the entry ID to `milliseconds-sequence`, and with it [`Message::published_at`].
+    /// Sets the entry ID to `milliseconds-sequence`, and with it [`Message::published_at`]. Together
+    /// with the shard, it makes up [`Message::id`].
     ///
     /// By default each message has the current time and a sequence number of its own.
-    pub fn id(mut self, milliseconds: u64, sequence: u64) -> Self {
-        self.id = Some(EntryId { milliseconds, sequence });
+    pub fn entry_id(mut self, milliseconds: u64, sequence: u64) -> Self {
+        self.entry_id = Some(EntryId { milliseconds, sequence });
         self
     }
 
@@ -144,10 +145,11 @@ impl MessageBuilder {
             lease.phase = Phase::Lost;
         }
         let lease = ShardLease::new(member, self.shard, shard_key(&self.stream, self.shard), lease);
-        let id = self.id.unwrap_or_else(unique_id);
+        let entry_id = self.entry_id.unwrap_or_else(unique_entry_id);
         Message {
             lease: Arc::new(lease),
-            entry: Arc::new(Entry::new(id.to_string(), id, self.fields)),
+            entry: Arc::new(Entry::new(entry_id.to_string(), entry_id, self.fields)),
+            id: OnceLock::new(),
             fencing_token: self.fencing_token,
             delivery_count: self.delivery_count,
             last_error: self.last_error,
@@ -155,8 +157,8 @@ impl MessageBuilder {
     }
 }
 
-/// Returns a new ID, because an idempotent handler would skip a second message with the same one.
-fn unique_id() -> EntryId {
+/// Returns a new entry ID, because an idempotent handler would skip a second message with the same one.
+fn unique_entry_id() -> EntryId {
     static NEXT_SEQUENCE: AtomicU64 = AtomicU64::new(0);
     EntryId { milliseconds: wall_millis(), sequence: NEXT_SEQUENCE.fetch_add(1, Ordering::Relaxed) }
 }
@@ -186,7 +188,7 @@ mod tests {
     fn message_has_the_given_values() {
         let message = Message::builder()
             .field(envelope::TRACEPARENT, "parent")
-            .id(5, 6)
+            .entry_id(5, 6)
             .stream("orders")
             .shard(3)
             .member_id("worker-1")
@@ -196,7 +198,7 @@ mod tests {
             .build();
         assert_eq!(message.key(), None);
         assert_eq!(message.traceparent(), Some("parent"));
-        assert_eq!(message.id(), "5-6");
+        assert_eq!((message.id(), message.entry_id()), ("5-6@3", "5-6"));
         assert_eq!(message.published_at(), UNIX_EPOCH + Duration::from_millis(5));
         assert_eq!(message.stream_key(), "orders:3");
         assert_eq!(message.shard(), 3);

@@ -114,7 +114,7 @@ pub(super) fn original_message(stream: &str, key: &[u8], letter: &DeadLetter) ->
     let mut message = Message::builder()
         .stream(stream)
         .shard(letter.shard_index.unwrap_or_default())
-        .id(id.milliseconds, id.sequence)
+        .entry_id(id.milliseconds, id.sequence)
         .member_id("")
         .delivery_count(letter.attempts.unwrap_or_default())
         .fencing_token(None)

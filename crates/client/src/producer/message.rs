@@ -82,6 +82,8 @@ pub struct Published {
     pub shard: u32,
     /// The shard's stream key.
     pub stream_key: String,
-    /// The entry ID, such as `1796000000000-0`.
+    /// The [ID](crate::consumer::Message::id) that its handler sees, such as `1796000000000-0@3`.
     pub id: String,
+    /// The ID that Redis uses, such as `1796000000000-0`. It is unique only within the shard.
+    pub entry_id: String,
 }

@@ -14,7 +14,7 @@
 //!     .start()
 //!     .await?;
 //! let published = producer.publish("customer-7", &Order { amount: 12 }).await?;
-//! println!("{} in {}", published.id, published.stream_key);
+//! println!("published {}", published.id);
 //! producer.close().await;
 //! # Ok(())
 //! # }

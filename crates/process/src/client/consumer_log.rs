@@ -79,7 +79,7 @@ impl<'a> LogLine<'a> {
             shard: message.shard(),
             stream: message.stream_key(),
             fencing_token: message.fencing_token(),
-            id: Some(message.id()),
+            id: Some(message.entry_id()),
             deliveries: Some(message.delivery_count()),
             key: message.field("key").or(message.key()).map(Key::new),
             sequence: message.text("sequence").ok().and_then(|text| text.parse().ok()),

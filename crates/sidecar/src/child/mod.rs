@@ -352,8 +352,8 @@ impl Child {
         self.reply_later(request.id, async move {
             let outcomes = producer.publish_batch(request.into_messages()).await;
             let results = outcomes.into_iter().map(|outcome| match outcome {
-                Ok(Published { shard, stream_key, id }) => {
-                    json!({ "shard": shard, "streamKey": stream_key, "id": id })
+                Ok(Published { shard, stream_key, id, entry_id }) => {
+                    json!({ "shard": shard, "streamKey": stream_key, "id": id, "entryId": entry_id })
                 }
                 Err(error) => json!(Failure::from(error)),
             });

@@ -75,7 +75,7 @@ fn original_message(stream: &str, dead_letter: &Fields) -> Option<Message> {
     let mut message = Message::builder()
         .stream(stream)
         .shard(text(dead_letter::STREAM)?.rsplit_once(':')?.1.parse().ok()?)
-        .id(id.milliseconds, id.sequence)
+        .entry_id(id.milliseconds, id.sequence)
         .delivery_count(text(dead_letter::DELIVERIES)?.parse().ok()?)
         .last_error(text(dead_letter::ERROR)?)
         .fencing_token(None);

@@ -14,12 +14,13 @@ use serde_json::value::RawValue;
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Body<'a> {
     id: &'a str,
+    entry_id: &'a str,
     /// `None` if the message has no key, or the key is not UTF-8.
     key: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     key_base64: Option<String>,
     shard: u32,
-    /// RFC 3339. The parent of a child process takes it from the ID instead.
+    /// RFC 3339. The parent of a child process takes it from the entry ID instead.
     #[serde(skip_serializing_if = "Option::is_none")]
     published_at: Option<String>,
     deliveries: u64,
@@ -48,6 +49,7 @@ impl<'a> Body<'a> {
         let key = message.key_text();
         let mut body = Body {
             id: message.id(),
+            entry_id: message.entry_id(),
             key,
             key_base64: message.key().filter(|_| key.is_none()).map(|key| BASE64_STANDARD.encode(key)),
             shard: message.shard(),

@@ -78,14 +78,14 @@ impl From<Exhausted> for Rejection {
 #[derive(Clone, Serialize)]
 #[serde(untagged, rename_all_fields = "camelCase")]
 enum Outcome {
-    Published { shard: u32, id: String },
+    Published { shard: u32, id: String, entry_id: String },
     Failed { error: String, retryable: bool, may_be_published: bool },
 }
 
 impl From<Result<Published, PublishError>> for Outcome {
     fn from(result: Result<Published, PublishError>) -> Self {
         match result {
-            Ok(published) => Outcome::Published { shard: published.shard, id: published.id },
+            Ok(Published { shard, id, entry_id, .. }) => Outcome::Published { shard, id, entry_id },
             Err(error) => Outcome::Failed {
                 error: error.to_string(),
                 retryable: error.is_retryable(),

@@ -41,7 +41,7 @@ function logStart(call) {
 }
 
 async function handle(message) {
-  const { shard, fencingToken, id, key, deliveryCount: deliveries } = message;
+  const { shard, fencingToken, entryId: id, key, deliveryCount: deliveries } = message;
   const fields = Object.fromEntries(Object.keys(message.fields).map((name) => [name, message.text(name)]));
   const call = { shard, fencingToken, id, key, deliveries, sequence: Number(fields.sequence) };
   logStart(call);

@@ -14,6 +14,7 @@ use super::tail::format_fields;
 use crate::admin::api::client::{Client, monitoring_path};
 use crate::admin::args::{ChangeArguments, CommonArguments, GroupArguments};
 use crate::admin::error::{CommandError, CommandResult, EXIT_CODES, Exit};
+use crate::admin::ids::parse_dead_letter_id;
 use crate::admin::output::format::{at_least, escaped, field, or_none, plain};
 use crate::admin::output::screen::Screen;
 use crate::admin::output::shell::shell_command;
@@ -51,7 +52,7 @@ pub struct ListArguments {
     #[command(flatten)]
     queue: QueueArguments,
     /// Print all fields of this dead letter
-    #[arg(value_name = "ID", conflicts_with = "after")]
+    #[arg(value_name = "ID", conflicts_with = "after", value_parser = parse_dead_letter_id)]
     id: Option<EntryId>,
     #[command(flatten)]
     selection: SelectionArguments,
@@ -62,7 +63,7 @@ pub struct ListArguments {
     #[arg(long, value_name = "N", default_value_t = 100)]
     limit: u32,
     /// Show only dead letters newer than this one
-    #[arg(long, value_name = "ID")]
+    #[arg(long, value_name = "ID", value_parser = parse_dead_letter_id)]
     after: Option<EntryId>,
 }
 
@@ -72,7 +73,7 @@ pub struct ActionArguments {
     #[command(flatten)]
     queue: QueueArguments,
     /// Dead letter IDs, as shown by rsc dlq list
-    #[arg(value_name = "ID", conflicts_with_all = ["all", "selection"])]
+    #[arg(value_name = "ID", conflicts_with_all = ["all", "selection"], value_parser = parse_dead_letter_id)]
     ids: Vec<EntryId>,
     /// Select all of the group's dead letters
     #[arg(long, conflicts_with = "selection")]

@@ -2,15 +2,17 @@
 
 use clap::Args;
 use rsc_protocol::key_operations::{KeyInShard, KeyStatus};
-use rsc_protocol::monitoring::{EntryId, FieldText, MessagesResponse};
+use rsc_protocol::monitoring::{FieldText, MessagesResponse};
 use rsc_protocol::pending::{KeyState, PendingKey, PendingResponse};
 use rsc_protocol::pluralize;
+use rsc_protocol::search::MessageRef;
 
 use super::selection;
 use super::tail::format_fields;
 use crate::admin::api::client::{Client, monitoring_path};
 use crate::admin::args::{CommonArguments, GroupArguments};
 use crate::admin::error::{CommandError, CommandResult, Exit};
+use crate::admin::ids::GivenId;
 use crate::admin::output::format::{
     Field, Tone, at_least, duration, escaped, field, or_none, or_unknown, plain, toned, wire_name,
 };
@@ -24,18 +26,18 @@ const MAX_KEY_WIDTH: usize = 48;
 /// List a group's blocked and busiest keys.
 ///
 /// Each row has a key's first unfinished message, and QUEUE counts it with those that wait for it. With
-/// --shard and --id, prints that message instead. With --key, prints the status of that key, whether or not
+/// --id, prints that message instead. With --key, prints the status of that key, whether or not
 /// the list has it. Requires the MESSAGES role.
 #[derive(Args, Clone, Debug)]
 pub struct PendingArguments {
     #[command(flatten)]
     group: GroupArguments,
-    /// Shard of the message to print
+    /// Shard of the message to print, if --id does not have it
     #[arg(long, value_name = "N", requires = "id")]
     shard: Option<u32>,
-    /// ID of the message to print
-    #[arg(long, value_name = "ID", requires = "shard")]
-    id: Option<EntryId>,
+    /// ID of the message to print, such as 1700000000000-0@3, or its entry ID with --shard
+    #[arg(long, value_name = "ID", value_parser = GivenId::parse)]
+    id: Option<GivenId>,
     /// Print the status of this key
     #[arg(long, value_name = "KEY", conflicts_with_all = ["shard", "id"], value_parser = selection::parse_key)]
     key: Option<FieldText>,
@@ -47,8 +49,8 @@ pub struct PendingArguments {
 }
 
 pub(crate) async fn pending(client: &Client, screen: &Screen, arguments: &PendingArguments) -> CommandResult {
-    if let Some((shard, id)) = arguments.shard.zip(arguments.id) {
-        return print_message(client, screen, &arguments.group, shard, id).await;
+    if let Some(id) = arguments.id {
+        return print_message(client, screen, &arguments.group, id.locate(arguments.shard)?).await;
     }
     if let Some(key) = arguments.key.as_ref().or(arguments.key_base64.as_ref()) {
         return print_status(client, screen, &arguments.group, key).await;
@@ -219,10 +221,9 @@ async fn print_message(
     client: &Client,
     screen: &Screen,
     GroupArguments { stream, group }: &GroupArguments,
-    shard: u32,
-    id: EntryId,
+    MessageRef { id, shard_index }: MessageRef,
 ) -> CommandResult {
-    let index = shard.to_string();
+    let index = shard_index.to_string();
     let path = monitoring_path(stream, group, &["shards", &index, "messages"]);
     let response = client.get::<MessagesResponse>(&path, &[("id", id.to_string())]).await?;
     let Some(message) = response.value.messages.first() else {

@@ -6,7 +6,6 @@ use clap::{ArgGroup, Args};
 use reqwest::Method;
 use rsc_protocol::key_operations::SkippedBacklog;
 use rsc_protocol::keys::shard_key;
-use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::pending::{SkipResponse, SkippedMessage};
 use rsc_protocol::{ShardSet, pluralize};
 use serde_json::json;
@@ -16,13 +15,14 @@ use super::selection::{SelectionArguments, error_lines, key_text};
 use crate::admin::api::client::Client;
 use crate::admin::args::{ChangeArguments, CommonArguments, GroupArguments};
 use crate::admin::error::CommandResult;
+use crate::admin::ids::GivenId;
 use crate::admin::output::format::at_least;
 use crate::admin::output::screen::Screen;
 use crate::admin::output::shell::shell_command;
 
 /// Dead-letter pending messages, so that their keys continue.
 ///
-/// Name one message with --shard and --id, or select up to 1000 blocked ones with --key and --error.
+/// Name one message with --id, or select up to 1000 blocked ones with --key and --error.
 /// The consumers move them to STREAM:GROUP:dlq, from where rsc dlq redrive returns them. The skip waits
 /// while a shard is paused or has no consumer. It also waits for a running handler, and has no effect if
 /// that attempt succeeds. Other groups are not affected.
@@ -35,12 +35,12 @@ use crate::admin::output::shell::shell_command;
 pub struct SkipArguments {
     #[command(flatten)]
     group: GroupArguments,
-    /// Shard of the message, as shown by rsc pending
+    /// Shard of the message, if --id does not have it
     #[arg(long, value_name = "N", requires = "id", conflicts_with = "selection")]
     shard: Option<u32>,
-    /// ID of the message, as shown by rsc pending
-    #[arg(long, value_name = "ID", requires = "shard", conflicts_with = "selection")]
-    id: Option<EntryId>,
+    /// ID of the message, such as 1700000000000-0@3, or its entry ID with --shard
+    #[arg(long, value_name = "ID", conflicts_with = "selection", value_parser = GivenId::parse)]
+    id: Option<GivenId>,
     #[command(flatten)]
     selection: SelectionArguments,
     /// Skip all of the key's unfinished messages, not only the first
@@ -65,9 +65,10 @@ pub(crate) async fn skip(client: &Client, screen: &Screen, arguments: &SkipArgum
     if *discard {
         change.require_reason("a discard keeps no copies of the messages")?;
     }
+    let named = id.map(|id| id.locate(*shard)).transpose()?;
     let body = json!({
-        "shardIndex": shard,
-        "id": id,
+        "shardIndex": named.map(|message| message.shard_index),
+        "id": named.map(|message| message.id),
         "key": selection.key,
         "error": selection.error,
         "backlog": backlog,
@@ -78,7 +79,7 @@ pub(crate) async fn skip(client: &Client, screen: &Screen, arguments: &SkipArgum
         (Some(backlog), _) => describe_backlog(&response, backlog, arguments),
         (None, []) => Outcome {
             is_empty: true,
-            ..Outcome::line("no blocked message matches; see rsc pending, or use --shard and --id".to_owned())
+            ..Outcome::line("no blocked message matches; see rsc pending, or use --id".to_owned())
         },
         (None, [message]) if selection.is_empty() => describe_one(group, &response, message),
         (None, _) => describe_selected(group, &response),

@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use clap::Args;
+use rsc_client::message_id;
 use rsc_process::log_writer;
 use rsc_protocol::controls::Position;
 use rsc_protocol::keys::shard_key;
@@ -68,6 +69,9 @@ pub struct TailArguments {
 
 /// Converts `--since` to the first ID to print.
 fn parse_start(text: &str) -> Result<EntryId, &'static str> {
+    if let Some(message) = message_id::parse(text) {
+        return Ok(message.id);
+    }
     let milliseconds = match parse_position(text) {
         // In Redis, 0 is the first ID.
         _ if text == "0" => 0,

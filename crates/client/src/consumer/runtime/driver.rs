@@ -3,7 +3,7 @@
 //! An action that needs to wait becomes a job of the [background task](super::background).
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use foldhash::HashMap;
 use parking_lot::Mutex;
@@ -166,8 +166,14 @@ impl Driver {
     fn deliver(self: &Arc<Self>, state: &mut State, delivered: Delivered, handout: &mut Handout) {
         let Delivered { ticket, kind, session, entry, fencing_token, delivery_count, last_error } = delivered;
         let shard = &state.sessions[&session];
-        let message =
-            Message { lease: Arc::clone(&shard.lease), entry, fencing_token, delivery_count, last_error };
+        let message = Message {
+            lease: Arc::clone(&shard.lease),
+            entry,
+            id: OnceLock::new(),
+            fencing_token,
+            delivery_count,
+            last_error,
+        };
         if delivery_count > 1 {
             self.context.metrics.redelivered();
         }

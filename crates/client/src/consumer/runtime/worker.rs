@@ -75,7 +75,7 @@ pub(crate) fn spawn_unstoppable(
 }
 
 fn span_of(message: &Message) -> Span {
-    let span = tracing::info_span!("process", stream = message.stream_key(), id = message.id());
+    let span = tracing::info_span!("process", stream = message.stream_key(), id = message.entry_id());
     link(&span, message);
     span
 }

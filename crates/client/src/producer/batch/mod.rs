@@ -22,6 +22,7 @@ use super::message::{Message, Published};
 use super::publish::Outcome;
 use super::receipt::Receipt;
 use super::shared::Shared;
+use crate::message_id;
 use crate::state::Batch;
 use crate::transport::redis::{Redis, is_transient_code};
 
@@ -317,8 +318,9 @@ impl<'a> Request<'a> {
 }
 
 impl Target {
-    fn published(&self, id: String) -> Published {
-        Published { shard: self.shard, stream_key: self.stream_key.clone(), id }
+    fn published(&self, entry_id: String) -> Published {
+        let id = message_id::format(&entry_id, self.shard);
+        Published { shard: self.shard, stream_key: self.stream_key.clone(), id, entry_id }
     }
 
     fn not_created(&self) -> PublishError {

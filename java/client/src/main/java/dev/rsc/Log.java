@@ -33,7 +33,8 @@ final class Log {
             failures.remove(0);
         }
         var messages = deliveries.stream()
-                .map(delivery -> stream + ":" + delivery.message().shard() + "/" + delivery.message().id());
+                .map(Wire.Delivery::message)
+                .map(message -> stream + ":" + message.shard() + "/" + message.entryId());
         failures.add(new Failure(group, messages.collect(Collectors.toSet()), error));
     }
 

@@ -11,6 +11,7 @@ import java.util.Map;
 import java.util.Optional;
 import java.util.OptionalLong;
 import java.util.TreeMap;
+import java.util.concurrent.atomic.AtomicLong;
 import java.util.function.Supplier;
 import java.util.stream.Stream;
 
@@ -21,6 +22,8 @@ import java.util.stream.Stream;
  */
 public final class Message<T> {
     private static final String DATA = "data";
+    /** Gives each test message a new ID, because an idempotent handler would skip a second one with the same. */
+    private static final AtomicLong NEXT_SEQUENCE = new AtomicLong();
 
     private final Wire.Delivery delivery;
     private final Wire.Entry entry;
@@ -37,9 +40,10 @@ public final class Message<T> {
         this.cancellation = cancellation;
     }
 
-    /** Creates a message for a unit test of a handler. It needs no server, and has no fields. */
+    /** Creates a message for a unit test of a handler. It needs no server, and has a new ID and no fields. */
     public static <T> Message<T> of(String key, T payload) {
-        var entry = new Wire.Entry(System.currentTimeMillis() + "-0", key, null, 0, 1, 1L, Map.of(), Map.of());
+        var entryId = System.currentTimeMillis() + "-" + NEXT_SEQUENCE.getAndIncrement();
+        var entry = new Wire.Entry(entryId + "@0", entryId, key, null, 0, 1, 1L, Map.of(), Map.of());
         var delivery = new Wire.Delivery(entry, null, null, null);
         var message = new Message<T>(delivery, JsonCodec.DEFAULT, payload.getClass(), () -> null);
         message.payload = payload;
@@ -111,9 +115,17 @@ public final class Message<T> {
         return text;
     }
 
-    /** Returns the entry ID, which is unique only within its shard. */
+    /**
+     * Returns the ID that identifies the message in its stream: the entry ID and the shard, as in
+     * {@code 1796000000000-0@3}. A retry or a replay keeps it. A second publish or a redrive gets a new one.
+     */
     public String id() {
         return entry.id();
+    }
+
+    /** Returns the ID that Redis and the log use, such as {@code 1796000000000-0}. Other shards can have it too. */
+    public String entryId() {
+        return entry.entryId();
     }
 
     public int shard() {
@@ -122,7 +134,7 @@ public final class Message<T> {
 
     /** Returns when Redis stored the message. A redriven message has the time of its redrive. */
     public Instant publishedAt() {
-        return Instant.ofEpochMilli(Long.parseUnsignedLong(id().substring(0, id().indexOf('-'))));
+        return Instant.ofEpochMilli(Long.parseUnsignedLong(entryId().substring(0, entryId().indexOf('-'))));
     }
 
     /** Returns the number of deliveries, including this one. */
@@ -160,6 +172,7 @@ public final class Message<T> {
     Message<T> redelivered(Message<T> current) {
         var again = new Wire.Entry(
                 id(),
+                entryId(),
                 entry.key(),
                 entry.keyBase64(),
                 shard(),
@@ -178,6 +191,6 @@ public final class Message<T> {
     /** Leaves out the key and the content, which may be personal data. */
     @Override
     public String toString() {
-        return "Message[shard=" + shard() + ", id=" + id() + "]";
+        return "Message[id=" + id() + "]";
     }
 }

@@ -47,6 +47,7 @@ final class Wire {
     /** A message. Its key and its fields are text if they are valid UTF-8. */
     record Entry(
             String id,
+            String entryId,
             String key,
             byte[] keyBase64,
             int shard,

@@ -135,6 +135,13 @@ class ClientTest {
     }
 
     @Test
+    void constructedMessagesHaveIdsOfTheirOwn() {
+        var messages = IntStream.range(0, 100).mapToObj(amount -> Message.of("a", new Order(amount))).toList();
+        assertEquals(100, messages.stream().map(Message::id).distinct().count());
+        assertEquals(messages.get(0).entryId() + "@0", messages.get(0).id());
+    }
+
+    @Test
     void invalidPayloadIsAFailureThatDoesNotQuoteIt() throws InterruptedException {
         producer.publish("a", Map.of("amount", "secret"));
         try (var consumer = consumer().maxDeliveries(2).start(Order.class, Message::payload)) {

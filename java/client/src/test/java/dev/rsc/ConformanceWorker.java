@@ -166,6 +166,7 @@ final class ConformanceWorker {
     private static JsonNode describe(Message<JsonNode> message) {
         return JSON.createObjectNode()
                 .put("id", message.id())
+                .put("entryId", message.entryId())
                 .put("key", message.keyBytes().orElseThrow())
                 .putPOJO("data", message.payload())
                 .putPOJO("fields", message.fields())

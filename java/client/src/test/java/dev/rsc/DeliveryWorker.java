@@ -143,7 +143,7 @@ final class DeliveryWorker {
 
     private ObjectNode describe(String event, long atUs, Message<?> message) {
         return line(event, atUs, message.shard(), message.fencingToken().orElseThrow())
-                .put("id", message.id())
+                .put("id", message.entryId())
                 .put("key", message.key())
                 .put("deliveries", message.deliveryCount())
                 .put("sequence", Long.parseLong(message.text("sequence")));
