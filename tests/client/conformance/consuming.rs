@@ -147,6 +147,24 @@ pub(super) async fn tenant_leaves_handlers_for_the_others(language: Language) {
     assert_eq!(worker.wait_until_handled(1).await, [1]);
 }
 
+pub(super) async fn missing_key_field_causes_one_warning(language: Language) {
+    let fixture = Fixture::start(language, 2).await;
+    fixture.publish([("has an rsc-key", json!({}))]).await;
+    fixture.redis.exec(&["XADD", "orders:0", "*", "customerId", "a", "data", "1"]);
+    let worker = fixture.consume(json!({ "keyField": "customerId", "concurrency": 1 }));
+    worker.wait_until_handled(2).await;
+    wait_quietly().await;
+    assert_eq!(worker.count_logged("customerId"), 0);
+
+    for shard in ["orders:0", "orders:0", "orders:1"] {
+        fixture.redis.exec(&["XADD", shard, "*", "customer_id", "a", "data", "2"]);
+    }
+    worker.wait_until_handled(5).await;
+    wait_until("the field is named", async || worker.count_logged("customerId") > 0).await;
+    wait_quietly().await;
+    assert_eq!(worker.count_logged("customerId"), 1);
+}
+
 pub(super) async fn shutdown_waits_for_handlers_until_the_drain_ends(language: Language) {
     let fixture = Fixture::start(language, 1).await;
     fixture.publish([("a", fixture.job()), ("a", json!({ "waitMs": 100_000, "times": 1 }))]).await;

@@ -29,6 +29,7 @@ macro_rules! suite {
                 consuming::failed_batch_dead_letters_only_the_faulty_message,
                 consuming::batch_per_key_has_the_waiting_messages_of_one_key,
                 consuming::tenant_leaves_handlers_for_the_others,
+                consuming::missing_key_field_causes_one_warning,
                 consuming::shutdown_waits_for_handlers_until_the_drain_ends,
                 consuming::with_handoff_wait_a_job_keeps_only_its_key,
                 consuming::keys_continue_at_once_after_a_crash,

@@ -61,6 +61,7 @@ fn mistake() -> Option<Mistake> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "is the process that the scenarios start"]
 async fn run() {
+    tracing_subscriber::fmt().with_max_level(tracing::Level::WARN).with_writer(std::io::stderr).init();
     for line in std::io::stdin().lines() {
         let command: Value = serde_json::from_str(&line.unwrap()).unwrap();
         let reply = match command["command"].as_str().unwrap() {

@@ -69,6 +69,8 @@ struct Log {
     calls: Vec<Call>,
     reply: Option<Value>,
     has_overlap: bool,
+    /// The lines of standard error, which has the library's log.
+    diagnostics: Vec<String>,
 }
 
 /// A running worker. It is killed on drop, with its child process.
@@ -134,7 +136,7 @@ impl Worker {
         let directory = Path::new(&rsc_path()).parent().unwrap().display().to_string();
         command.env("PATH", format!("{directory}:{}", std::env::var("PATH").unwrap()));
         command.envs(variables.iter().copied()).process_group(0).stdin(Stdio::piped()).stdout(Stdio::piped());
-        let mut process = command.spawn().unwrap();
+        let mut process = command.stderr(Stdio::piped()).spawn().unwrap();
         let lines = BufReader::new(process.stdout.take().unwrap()).lines().map_while(Result::ok);
         let log = Arc::new(Mutex::new(Log::default()));
         let shared_log = Arc::clone(&log);
@@ -142,6 +144,14 @@ impl Worker {
             // The Rust worker's test harness prints lines too.
             for line in lines.filter(|line| line.starts_with('{')) {
                 shared_log.lock().add(serde_json::from_str(&line).unwrap());
+            }
+        });
+        let diagnostics = BufReader::new(process.stderr.take().unwrap()).lines().map_while(Result::ok);
+        let shared_log = Arc::clone(&log);
+        std::thread::spawn(move || {
+            for line in diagnostics {
+                eprintln!("{line}");
+                shared_log.lock().diagnostics.push(line);
             }
         });
         Worker { process, log }
@@ -160,6 +170,11 @@ impl Worker {
     pub(super) async fn reply(&self) -> Value {
         wait_until("the worker replies", async || self.log.lock().reply.is_some()).await;
         self.log.lock().reply.take().unwrap()
+    }
+
+    /// Counts the lines of the library's log that contain `text`.
+    pub(super) fn count_logged(&self, text: &str) -> usize {
+        self.log.lock().diagnostics.iter().filter(|line| line.contains(text)).count()
     }
 
     /// Returns the calls in the order of their starts.

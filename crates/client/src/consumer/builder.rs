@@ -212,6 +212,8 @@ impl ConsumerBuilder {
     /// They then get order and isolation per key, like those with an `rsc-key`, which takes precedence.
     /// The field stays in [`Message::fields`]. A key is in order only while its producer writes it to
     /// one shard, because a resize cannot hold back a plain `XADD` (protocol: "Message order").
+    ///
+    /// The first message that has neither field causes a warning.
     pub fn key_field(mut self, name: impl Into<String>) -> Self {
         self.options.core.key_field = Some(name.into());
         self
@@ -602,6 +604,7 @@ impl ConsumerBuilder {
             use_xackdel,
             wait_replicas: 0.into(),
             failure_log: FailureLog::default(),
+            has_warned_of_key_field: false.into(),
             background: runtime.handle().clone(),
             application: Handle::current(),
         };

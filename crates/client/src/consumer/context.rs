@@ -45,6 +45,8 @@ pub(crate) struct Context {
     /// The coordinator's `redis.wait-replicas`. It is known before any shard is assigned.
     pub(crate) wait_replicas: AtomicU32,
     pub(crate) failure_log: FailureLog,
+    /// Limits the warning about a message without the `key_field` to one.
+    pub(crate) has_warned_of_key_field: AtomicBool,
     pub(crate) metrics: Metrics,
     /// Runs the heartbeats and the watchdog, and stops when the consumer is dropped.
     pub(crate) background: Handle,

@@ -4,6 +4,7 @@ use std::fmt;
 use std::ops::Deref;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use rsc_consumer_core::{BatchLimits, CallId, CallKind, Event, FailureKind, Outcome, Ticket};
 use smallvec::SmallVec;
@@ -11,6 +12,7 @@ use thiserror::Error;
 
 use super::callbacks::{Interrupted, error_chain};
 use super::driver::{Driver, Handout};
+use crate::consumer::context::Context;
 use crate::consumer::message::{BoxError, Declined, DecodeError, Message, Permanent};
 
 /// A received message, which dereferences to [`Message`].
@@ -82,8 +84,26 @@ pub(super) async fn receive(driver: &Arc<Driver>, limits: BatchLimits, kind: Cal
             has_work.await;
         }
         if !handout.deliveries.is_empty() {
+            warn_if_key_field_is_missing(&driver.context, &handout.deliveries);
             return Some(handout);
         }
+    }
+}
+
+/// A misspelt `key_field` has no other symptom until a message fails and stops its shard.
+fn warn_if_key_field_is_missing(context: &Context, deliveries: &[Delivery]) {
+    if let Some(key_field) = &context.options.core.key_field
+        && let Some(message) = deliveries.iter().find(|message| message.key().is_none())
+        && !context.has_warned_of_key_field.swap(true, Ordering::Relaxed)
+    {
+        log!(
+            warn,
+            context.group,
+            shard = message.stream_key(),
+            id = message.entry_id(),
+            key_field,
+            "message lacks the key field; each such message makes its whole shard wait"
+        );
     }
 }
 
