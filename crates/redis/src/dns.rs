@@ -16,7 +16,7 @@ use tokio::time::timeout;
 
 /// Resolvers wait 5 s for each name server.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(15);
-/// Once a lookup has run for this long, callers take the previous answer.
+/// Once a lookup has run for this long, callers take the previous answer, or blame it for their timeouts.
 const SLOW_AFTER: Duration = Duration::from_millis(250);
 
 /// Indexed by process ID and name, because a forked child has none of its parent's threads.
@@ -83,11 +83,15 @@ pub async fn resolve(host: &str, port: u16, max_age: Duration) -> Result<Vec<Soc
     Ok(addresses)
 }
 
-/// Explains the timeout of a request to `host`, if [`resolve`] with this `max_age` has to wait for a lookup.
+/// Explains the timeout of a request to `host`, if [`resolve`] with this `max_age` waits for a slow lookup.
+///
+/// A lookup that has only just begun explains nothing: the request has spent its time on something else.
 #[must_use]
 pub fn explain_timeout(host: &str, max_age: Duration) -> Option<LookupError> {
-    let is_waiting =
-        with_host(host, |state| state.running.is_some() && state.answer_within(max_age).is_none());
+    let is_waiting = with_host(host, |state| {
+        let is_slow = state.running.as_ref().is_some_and(|lookup| lookup.started_at.elapsed() >= SLOW_AFTER);
+        is_slow && state.answer_within(max_age).is_none()
+    });
     is_waiting.then(|| LookupError::new(host, io::ErrorKind::TimedOut))
 }
 
@@ -127,30 +131,67 @@ fn finish(host: &str, found: io::Result<Vec<SocketAddr>>) {
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt;
+    use tokio::net::TcpListener;
 
     use super::*;
+    use crate::{ConnectionSettings, Deployment};
 
     const HOST: &str = "slow.test";
 
     /// Registers a lookup that only [`finish`] ends.
-    fn start_slow_lookup() {
-        let lookup = Lookup { started_at: Instant::now(), result: SetOnce::new() };
-        with_host(HOST, |state| state.running = Some(Arc::new(lookup)));
+    fn start_lookup(host: &str, started_at: Instant) {
+        let lookup = Lookup { started_at, result: SetOnce::new() };
+        with_host(host, |state| state.running = Some(Arc::new(lookup)));
+    }
+
+    fn start_slow_lookup(host: &str) {
+        start_lookup(host, Instant::now().checked_sub(SLOW_AFTER).unwrap());
+    }
+
+    #[test]
+    fn new_lookup_explains_no_timeout() {
+        // It stays new however slowly this test runs.
+        start_lookup("new.test", Instant::now() + LOOKUP_TIMEOUT);
+        assert!(explain_timeout("new.test", Duration::MAX).is_none());
+    }
+
+    #[tokio::test]
+    async fn connection_blames_only_the_lookup_that_it_waits_for() {
+        let host = "frozen.test";
+        let frozen = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = frozen.local_addr().unwrap();
+        let mut settings = ConnectionSettings::new(format!("redis://{host}:{}", address.port()));
+        settings.connect_timeout = Duration::from_secs(60);
+        let deployment = Deployment::new(&settings).unwrap();
+        let connect_error = async || {
+            let deadline = tokio::time::Instant::now() + Duration::from_millis(50);
+            deployment.client.connect(deadline).await.unwrap_err().to_string()
+        };
+
+        start_slow_lookup(host);
+        assert!(connect_error().await.contains("DNS"));
+        finish(host, Ok(vec![address]));
+        let _socket = frozen.accept().await.unwrap();
+
+        // This one belongs to another connection.
+        start_slow_lookup(host);
+        let error = connect_error().await;
+        assert!(!error.contains("DNS"), "{error}");
     }
 
     #[tokio::test]
     async fn late_answer_serves_the_next_caller_until_a_lookup_fails() {
         let address = SocketAddr::from(([127, 0, 0, 1], 80));
-        start_slow_lookup();
+        start_slow_lookup(HOST);
         assert!(resolve(HOST, 80, Duration::MAX).now_or_never().is_none());
         finish(HOST, Ok(vec![address]));
 
-        start_slow_lookup();
+        start_slow_lookup(HOST);
         assert_eq!(resolve(HOST, 80, Duration::MAX).await.unwrap(), [address]);
         assert!(explain_timeout(HOST, Duration::MAX).is_none());
         finish(HOST, Err(io::ErrorKind::NotFound.into()));
 
-        start_slow_lookup();
+        start_slow_lookup(HOST);
         assert_eq!(
             explain_timeout(HOST, Duration::MAX).unwrap().to_string(),
             "DNS lookup of slow.test failed: timed out"

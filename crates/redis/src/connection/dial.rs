@@ -1,6 +1,7 @@
 //! Opens a connection: socket, TLS, authentication and a check of the server's mode.
 
 use std::collections::HashMap;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -107,12 +108,16 @@ impl Drop for Driver {
 }
 
 impl Dialer {
-    /// Opens a connection.
+    /// Opens a connection. For TCP, `resolved` is the result of [`Self::resolve`].
     ///
     /// Once the settings have worked, a TLS error is transient: during a rotation, a server can get its
     /// new certificate before this process gets the new CA.
-    pub(crate) async fn dial(&self, endpoint: &Endpoint) -> Result<Established, RedisClientError> {
-        match self.open_or_diagnose(endpoint).await {
+    pub(crate) async fn dial(
+        &self,
+        endpoint: &Endpoint,
+        resolved: &[SocketAddr],
+    ) -> Result<Established, RedisClientError> {
+        match self.open_or_diagnose(endpoint, resolved).await {
             Ok(established) => {
                 self.has_connected.store(true, Ordering::Relaxed);
                 Ok(established)
@@ -126,9 +131,13 @@ impl Dialer {
         }
     }
 
-    async fn open_or_diagnose(&self, endpoint: &Endpoint) -> Result<Established, RedisClientError> {
+    async fn open_or_diagnose(
+        &self,
+        endpoint: &Endpoint,
+        resolved: &[SocketAddr],
+    ) -> Result<Established, RedisClientError> {
         let first_line = FirstLine::default();
-        let opened = self.open(endpoint, &first_line).await;
+        let opened = self.open(endpoint, resolved, &first_line).await;
         // redis-rs takes the refusal of a full server for the reply to `AUTH`, and reports a wrong password.
         let refusal = first_line.error().map(|message| ServerError::parse(message.to_owned(), self.names));
         if let Some(refusal) = refusal.filter(ServerError::is_max_clients) {
@@ -143,7 +152,7 @@ impl Dialer {
             Err(RedisClientError::Unavailable(detail) | RedisClientError::Misconfigured(detail))
                 if matches!(detail.cause, Cause::ClosedByPeer(_) | Cause::NotRedis { .. }) =>
             {
-                self.diagnose_peer(address, endpoint).await?
+                self.diagnose_peer(address, endpoint, resolved).await?
             }
             Err(_) => {}
         }
@@ -151,14 +160,19 @@ impl Dialer {
     }
 
     /// Probes the peer after a failed attempt, and fails if it finds a more specific error.
-    async fn diagnose_peer(&self, address: &Address, endpoint: &Endpoint) -> Result<(), RedisClientError> {
+    async fn diagnose_peer(
+        &self,
+        address: &Address,
+        endpoint: &Endpoint,
+        resolved: &[SocketAddr],
+    ) -> Result<(), RedisClientError> {
         let cached = self.probe_cache.lock().get(address).filter(|cached| cached.is_fresh()).cloned();
         let result = match cached {
             Some(cached) => cached.result,
             None => {
                 // A quarter of the limit is reserved for connecting.
                 let time_limit = self.connect_timeout / 4;
-                let probed = timeout(time_limit, self.probe(address, time_limit * 3 / 4)).await;
+                let probed = timeout(time_limit, self.probe(address, resolved, time_limit * 3 / 4)).await;
                 let result = probed.unwrap_or(Ok(ProbeResult::Inconclusive))?;
                 self.probe_cache.lock().insert(address.clone(), CachedProbe::now(result.clone()));
                 result
@@ -177,8 +191,15 @@ impl Dialer {
         })
     }
 
-    async fn probe(&self, address: &Address, time_limit: Duration) -> Result<ProbeResult, RedisClientError> {
-        let Ok(socket) = self.socket(address).await else { return Ok(ProbeResult::Inconclusive) };
+    async fn probe(
+        &self,
+        address: &Address,
+        resolved: &[SocketAddr],
+        time_limit: Duration,
+    ) -> Result<ProbeResult, RedisClientError> {
+        let Ok(socket) = socket::connect(resolved, self.connect_timeout).await else {
+            return Ok(ProbeResult::Inconclusive);
+        };
         let Some(tls) = &self.tls else {
             return Ok(probe::probe(socket, time_limit).await.unwrap_or(ProbeResult::Inconclusive));
         };
@@ -194,14 +215,16 @@ impl Dialer {
     async fn open(
         &self,
         endpoint: &Endpoint,
+        resolved: &[SocketAddr],
         first_line: &FirstLine,
     ) -> Result<Established, RedisClientError> {
         let mut established = match (endpoint, &self.tls) {
-            (Endpoint::Tcp(address), None) => {
-                self.log_in(self.socket(address).await?, endpoint, first_line).await?
+            (Endpoint::Tcp(_), None) => {
+                self.log_in(self.socket(endpoint, resolved).await?, endpoint, first_line).await?
             }
             (Endpoint::Tcp(address), Some(tls)) => {
-                let handshake = self.handshake(tls, address, self.socket(address).await?, endpoint);
+                let handshake =
+                    self.handshake(tls, address, resolved, self.socket(endpoint, resolved).await?, endpoint);
                 self.log_in(self.within_timeout(endpoint, handshake).await??, endpoint, first_line).await?
             }
             (Endpoint::Unix(path), _) => {
@@ -261,6 +284,7 @@ impl Dialer {
         &self,
         tls: &Tls,
         address: &Address,
+        resolved: &[SocketAddr],
         socket: TcpStream,
         endpoint: &Endpoint,
     ) -> Result<TlsStream<TcpStream>, RedisClientError> {
@@ -270,7 +294,7 @@ impl Dialer {
             return result;
         }
         let probe = async {
-            let Ok(socket) = self.socket(address).await else { return false };
+            let Ok(socket) = socket::connect(resolved, self.connect_timeout).await else { return false };
             probe::is_plaintext_redis(socket).await
         };
         let probe = timeout(self.connect_timeout / 4, probe);
@@ -290,12 +314,18 @@ impl Dialer {
         if matches!(self.kind, ServerKind::Sentinel) { Duration::MAX } else { Duration::ZERO }
     }
 
-    async fn socket(&self, address: &Address) -> Result<TcpStream, RedisClientError> {
-        let endpoint = Endpoint::Tcp(address.clone());
+    /// Looks up the host of `address`.
+    pub(super) async fn resolve(&self, address: &Address) -> Result<Vec<SocketAddr>, RedisClientError> {
         let resolved = dns::resolve(&address.host, address.port, self.max_address_age()).await;
-        let addresses =
-            resolved.map_err(|error| ErrorDetail::at(address, Cause::Lookup(error)).unavailable())?;
-        self.step(&endpoint, socket::connect(&addresses, self.connect_timeout)).await
+        resolved.map_err(|error| ErrorDetail::at(address, Cause::Lookup(error)).unavailable())
+    }
+
+    async fn socket(
+        &self,
+        endpoint: &Endpoint,
+        resolved: &[SocketAddr],
+    ) -> Result<TcpStream, RedisClientError> {
+        self.step(endpoint, socket::connect(resolved, self.connect_timeout)).await
     }
 
     async fn log_in<S>(

@@ -142,9 +142,6 @@ pub trait MasterResolver: fmt::Debug + fmt::Display + Send + Sync {
     /// Returns the master's address, or fails within a limited time.
     fn resolve(&self) -> BoxFuture<'_, Result<Address, RedisClientError>>;
 
-    /// Returns the address that was last resolved.
-    fn last_master(&self) -> Option<Address>;
-
     /// Counts the master's replicas that are not known to be down, or fails within a limited time.
     fn running_replicas(&self) -> BoxFuture<'_, Result<usize, RedisClientError>>;
 }
@@ -184,6 +181,8 @@ struct Inner {
     generation: u64,
     /// Limits the warning to one per outage.
     failure_logged: bool,
+    /// The host for whose addresses the running attempt is waiting.
+    awaited_host: Option<String>,
 }
 
 #[derive(Default)]
@@ -457,13 +456,21 @@ impl Connection {
             Target::Server(endpoint) => endpoint.clone(),
             Target::Master(resolver) => Endpoint::Tcp(resolver.resolve().await?),
         };
-        match self.dialer.dial(&endpoint).await {
+        match self.resolve_and_dial(&endpoint).await {
             Ok(established) => Ok((established, endpoint)),
             Err(RedisClientError::Unavailable(detail)) if matches!(self.target, Target::Master(_)) => {
                 Err(detail.hint(Hint::MapAddress(endpoint.to_string()), self.names()).unavailable())
             }
             Err(error) => Err(error),
         }
+    }
+
+    async fn resolve_and_dial(&self, endpoint: &Endpoint) -> Result<Established, RedisClientError> {
+        let Endpoint::Tcp(address) = endpoint else { return self.dialer.dial(endpoint, &[]).await };
+        self.inner.lock().awaited_host = Some(address.host.clone());
+        let resolved = self.dialer.resolve(address).await;
+        self.inner.lock().awaited_host = None;
+        self.dialer.dial(endpoint, &resolved?).await
     }
 
     /// Makes the next request reconnect. In-flight requests are unaffected.
@@ -477,12 +484,9 @@ impl Connection {
 
     /// Returns the error for a request whose time has run out while the connection was being opened.
     fn timed_out(&self) -> RedisClientError {
-        let endpoint = match &self.target {
-            Target::Server(endpoint) => Some(endpoint.clone()),
-            Target::Master(resolver) => resolver.last_master().map(Endpoint::Tcp),
-        };
-        if let Some(Endpoint::Tcp(address)) = endpoint
-            && let Some(error) = dns::explain_timeout(&address.host, self.dialer.max_address_age())
+        let awaited_host = self.inner.lock().awaited_host.clone();
+        if let Some(host) = awaited_host
+            && let Some(error) = dns::explain_timeout(&host, self.dialer.max_address_age())
         {
             return self.unavailable(Cause::Lookup(error));
         }

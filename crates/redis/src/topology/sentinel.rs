@@ -88,10 +88,6 @@ impl MasterResolver for Sentinels {
         Box::pin(self.master())
     }
 
-    fn last_master(&self) -> Option<Address> {
-        self.last_master.lock().clone()
-    }
-
     fn running_replicas(&self) -> BoxFuture<'_, Result<usize, RedisClientError>> {
         Box::pin(self.count_running_replicas())
     }
