@@ -45,7 +45,13 @@ test("only the success of a first attempt is collected", async (context) => {
   await using deployment = await Deployment.start();
   const stream = await deployment.createStream("orders");
   await stream.publish("retried", 1);
-  await stream.consume(({ deliveryCount }) => assert.ok(deliveryCount > 1), { timeout: "60s" });
+  const deliveryCounts: number[] = [];
+  const failOnce = ({ deliveryCount }: { deliveryCount: number }) => {
+    deliveryCounts.push(deliveryCount);
+    if (deliveryCount === 1) throw new Error("out of stock");
+  };
+  await stream.consume(failOnce, { timeout: "60s" });
+  assert.deepEqual(deliveryCounts, [1, 2]);
   assert.equal(collect.mock.callCount(), 0);
   await stream.publish("healthy", 1);
   await stream.consume(() => {}, { timeout: "60s" });

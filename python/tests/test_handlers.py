@@ -141,15 +141,17 @@ def test_keeps_its_lease_while_a_handler_holds_the_gil(
     stream.publish("aa")
     seen: list[tuple[bool, int, int | None]] = []
     lost: list[rsc.Shard] = []
+    seconds_not_slept: list[int] = []
 
     def handle(message: rsc.Message) -> None:
         if not seen:
             # Unlike `CDLL`, `PyDLL` does not release the GIL.
-            assert ctypes.PyDLL(None).sleep(2 * SHORT_LEASE + 1) == 0
+            seconds_not_slept.append(ctypes.PyDLL(None).sleep(2 * SHORT_LEASE + 1))
         seen.append((message.is_current, message.delivery_count, message.fencing_token))
 
     with running(getattr(stream, kind)(on_lost=lost.append), as_kind(kind, handle)):
         wait_until(stream.is_consumed)
+    assert seconds_not_slept == [0]
     assert seen == [(True, 1, seen[0][2])] * 2 and not lost
 
 

@@ -59,12 +59,13 @@ async fn blocking_handler_does_not_delay_heartbeats() {
     let (redis, daemon, stream, log) = setup_with(1, |daemon| daemon.lease(2_500, 3_000)).await;
     add_message(&redis, 0, 1).await;
     let seen = log.clone();
+    let (report, was_current) = std::sync::mpsc::channel();
     // The handler blocks the runtime's only thread for longer than the lease.
     let consumer = consumer_builder(&daemon, &redis, &log, "a")
         .start(move |message: Message| {
             seen.record_delivery(&message);
             std::thread::sleep(ms(4_000));
-            assert!(message.is_current());
+            let _ = report.send(message.is_current());
             std::future::ready(Ok::<(), BoxError>(()))
         })
         .await
@@ -73,6 +74,7 @@ async fn blocking_handler_does_not_delay_heartbeats() {
         log.numbers() == [1] && pending_entries(&redis, 0).await.is_empty()
     })
     .await;
+    assert_eq!(Vec::from_iter(was_current.try_iter()), [true]);
     let group = stream.api.group(stream.group()).await;
     assert_eq!(log.shard_events(), ["+0"], "{group:?}");
     consumer.stop().await;

@@ -14,13 +14,20 @@ use crate::support::{
 async fn panic_is_a_failed_attempt() {
     let (redis, daemon, _stream, log) = setup(1).await;
     add_message(&redis, 0, 0).await;
-    let handler = |message: Message| async move {
-        assert_eq!(message.delivery_count(), 2);
-        Ok::<(), BoxError>(())
+    let seen = log.clone();
+    let handler = move |message: Message| {
+        seen.record_delivery(&message);
+        async move {
+            match message.delivery_count() {
+                1 => panic!("the first attempt fails"),
+                _ => Ok::<(), BoxError>(()),
+            }
+        }
     };
     let _consumer = consumer_builder(&daemon, &redis, &log, "a").start(handler).await.unwrap();
     wait_until("the message is read", async || read_count(&redis, 0).await == 1).await;
     wait_until_acked(&redis, 1).await;
+    assert_eq!(log.deliveries(), [(0, 1), (0, 2)]);
 }
 
 #[tokio::test]

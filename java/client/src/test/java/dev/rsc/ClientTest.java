@@ -96,8 +96,9 @@ class ClientTest {
     @Test
     void interruptAffectsNoOtherCall() throws InterruptedException {
         IntStream.range(0, 50).forEach(amount -> producer.publishAsync("a", new Order(amount)));
+        Set<Boolean> interruptsAtStart = ConcurrentHashMap.newKeySet();
         MessageHandler<Order> handler = message -> {
-            assertFalse(Thread.currentThread().isInterrupted());
+            interruptsAtStart.add(Thread.currentThread().isInterrupted());
             Thread.currentThread().interrupt();
             if (message.key().equals("a")) {
                 producer.publish("b", message.payload());
@@ -110,6 +111,7 @@ class ClientTest {
             }
             deployment.waitUntilConsumed(stream, "g", DEADLINE);
         }
+        assertEquals(Set.of(false), interruptsAtStart);
         assertEquals(List.of(), deployment.deadLetters(stream, "g", Order.class, new JsonCodec()));
     }
 
