@@ -220,6 +220,41 @@ pub(super) async fn keys_continue_at_once_after_a_crash(language: Language) {
     fixture.wait_for_member("second", "hasWill", false).await;
 }
 
+pub(super) async fn kill_after_sigterm_is_no_crash(language: Language) {
+    let fixture = Fixture::start(language, 1).await;
+    fixture.publish([("a", json!({ "waitMs": 100_000 }))]).await;
+    let first = fixture.consume(json!({ "memberId": "first", "drainTimeout": 50_000 }));
+    first.wait_for_calls(1).await;
+    fixture.wait_for_member("first", "hasWill", true).await;
+    first.signal(Signal::TERM);
+    wait_until("the stop is stored", async || fixture.stored_attempts() == "stopping").await;
+    first.signal(Signal::KILL);
+
+    let second = fixture.consume(json!({}));
+    second.wait_for_calls(1).await;
+    assert_eq!(second.deliveries(), [(0, 2)]);
+    // One attempt has ended without a failure, as a stop. After a crash, this would be `running-1-1`.
+    assert_eq!(fixture.stored_attempts(), "running-1-0-0-1");
+}
+
+pub(super) async fn key_of_a_long_job_continues_after_a_kill(language: Language) {
+    let fixture = Fixture::start(language, 1).await;
+    fixture.publish([("a", fixture.job()), ("a", json!({}))]).await;
+    let first = fixture.consume(json!({ "memberId": "first", "handoffWait": 0 }));
+    first.wait_for_calls(1).await;
+    fixture.wait_for_member("first", "hasWill", true).await;
+    first.signal(Signal::TERM);
+    fixture.wait_for_member("first", "state", "EXPIRED").await;
+    let second = fixture.consume(json!({}));
+    fixture.publish([("b", json!({}))]).await;
+    second.wait_until_handled(1).await;
+    assert_eq!(second.deliveries(), [(0, 1)], "the job has not kept its key");
+
+    first.signal(Signal::KILL);
+    second.wait_until_handled(3).await;
+    assert_eq!(second.deliveries()[1..], [(0, 2), (1, 1)]);
+}
+
 pub(super) async fn keys_continue_at_once_if_only_the_parent_is_killed(language: Language) {
     let fixture = Fixture::start(language, 1).await;
     fixture.publish([("a", fixture.job())]).await;

@@ -85,6 +85,14 @@ impl Fixture {
         .await;
     }
 
+    /// Returns how the attempts of the first pending message in shard 0 are stored (protocol: "Retries").
+    pub(super) fn stored_attempts(&self) -> String {
+        let rows: Vec<(String, String, i64, u64)> =
+            self.redis.query(&["XPENDING", "orders:0", "g", "-", "+", "1"]);
+        let (_id, consumer_name, ..) = &rows[0];
+        consumer_name.rsplit(':').next().unwrap().to_owned()
+    }
+
     /// Waits for `count` dead letters, and returns their fields in the order of their `data`.
     pub(super) async fn dead_letters(&self, count: u64) -> Vec<HashMap<String, String>> {
         wait_until("the dead letters are stored", async || {

@@ -33,6 +33,8 @@ macro_rules! suite {
                 consuming::shutdown_waits_for_handlers_until_the_drain_ends,
                 consuming::with_handoff_wait_a_job_keeps_only_its_key,
                 consuming::keys_continue_at_once_after_a_crash,
+                consuming::kill_after_sigterm_is_no_crash,
+                consuming::key_of_a_long_job_continues_after_a_kill,
                 operating::bytes_arrive_exactly,
                 operating::id_identifies_a_message,
                 operating::failed_message_stops_only_its_key_in_a_batch,
