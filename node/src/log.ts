@@ -53,7 +53,11 @@ export class ClientLog {
   }
 
   /** Keeps a handler's error for the line about it. `text` is the description that the child gets. */
-  rememberFailure(messages: readonly { shard: number; entryId: string }[], text: string, error: unknown): void {
+  rememberFailure(
+    messages: readonly { shard: number; entryId: string }[],
+    text: string,
+    error: unknown,
+  ): void {
     if (this.#failures.length === MAX_WAITING_FAILURES) this.#failures.shift();
     this.#failures.push({
       messages: messages.map(({ shard, entryId }) => ({ shard: `${this.stream}:${shard}`, entryId })),

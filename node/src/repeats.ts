@@ -42,8 +42,7 @@ export class Repeater<T> {
   #nextRun(key: string | number, messages: Message<T>[]): Message<T>[] {
     const added = messages.filter((message) => keyOf(message) === key);
     // A message comes again if one of its repeats was declined.
-    const isEarlier = ({ message }: Handled<T>) =>
-      !added.some(({ id }) => id === message.id);
+    const isEarlier = ({ message }: Handled<T>) => !added.some(({ id }) => id === message.id);
     const earlier = (this.#latest.get(key) ?? []).filter(isEarlier);
     const run = [...earlier, ...added.map((message) => ({ message, deliveryCount: message.deliveryCount }))];
     this.#latest.set(key, run.slice(-EARLIER_MESSAGES));

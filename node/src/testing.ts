@@ -53,7 +53,9 @@ export function createMessage<T>(content: Content<T> & Partial<Properties>): Mes
     lastError = null,
   } = content;
   if (!/^\d+-\d+$/.test(entryId)) {
-    throw new ConfigError(`entryId: expected milliseconds-sequence, such as "1796000000000-0", not ${entryId}`);
+    throw new ConfigError(
+      `entryId: expected milliseconds-sequence, such as "1796000000000-0", not ${entryId}`,
+    );
   }
   const id = `${entryId}@${shard}`;
   const message = { ...encode(content), id, entryId, shard, deliveries: deliveryCount, fencingToken };

@@ -24,7 +24,15 @@ from ._fields import (
     encode_content,
     encode_key,
 )
-from .errors import ConfigError, Declined, DecodeError, ForkError, InvalidMessageError, Permanent, ShardLostError
+from .errors import (
+    ConfigError,
+    Declined,
+    DecodeError,
+    ForkError,
+    InvalidMessageError,
+    Permanent,
+    ShardLostError,
+)
 
 T = TypeVar("T")
 
