@@ -23,7 +23,7 @@ function describe(message: rsc.Message) {
   return {
     id,
     entryId,
-    key: encode(keyBytes!),
+    key: encode(keyBytes ?? new Uint8Array()),
     data,
     fields: mapValues(fields, encode),
     deliveryCount,

@@ -193,7 +193,7 @@ fn describe(message: &Message) -> Value {
     json!({
         "id": message.id(),
         "entryId": message.entry_id(),
-        "key": message.key().map(encode),
+        "key": encode(message.key().unwrap_or_default()),
         "data": message.parse::<Value>().unwrap(),
         "fields": BTreeMap::from_iter(fields),
         "deliveryCount": message.delivery_count(),

@@ -167,7 +167,7 @@ final class ConformanceWorker {
         return JSON.createObjectNode()
                 .put("id", message.id())
                 .put("entryId", message.entryId())
-                .put("key", message.keyBytes().orElseThrow())
+                .put("key", message.keyBytes().orElse(new byte[0]))
                 .putPOJO("data", message.payload())
                 .putPOJO("fields", message.fields())
                 .put("deliveryCount", message.deliveryCount())
