@@ -2,6 +2,7 @@ package dev.rsc.spring;
 
 import static org.assertj.core.api.Assertions.assertThat;
 import static org.assertj.core.api.Assertions.assertThatThrownBy;
+import static org.assertj.core.api.InstanceOfAssertFactories.STRING;
 import static org.awaitility.Awaitility.await;
 
 import dev.rsc.Message;
@@ -12,18 +13,24 @@ import io.micrometer.core.instrument.MeterRegistry;
 import io.micrometer.observation.Observation;
 import io.micrometer.observation.ObservationRegistry;
 import io.micrometer.tracing.Tracer;
+import jakarta.annotation.PostConstruct;
+import jakarta.validation.Valid;
+import jakarta.validation.constraints.Email;
+import java.io.FileNotFoundException;
 import java.io.IOException;
 import java.time.Duration;
 import java.util.List;
 import java.util.Map;
 import java.util.concurrent.BlockingQueue;
 import java.util.concurrent.LinkedBlockingQueue;
+import java.util.concurrent.locks.LockSupport;
 import java.util.stream.IntStream;
 import javax.sql.DataSource;
 import org.junit.jupiter.api.BeforeEach;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.Timeout;
 import org.junit.jupiter.api.extension.ExtendWith;
+import org.springframework.aop.framework.ProxyFactory;
 import org.springframework.beans.factory.annotation.Autowired;
 import org.springframework.boot.SpringBootConfiguration;
 import org.springframework.boot.autoconfigure.EnableAutoConfiguration;
@@ -35,9 +42,14 @@ import org.springframework.context.annotation.Bean;
 import org.springframework.context.annotation.Import;
 import org.springframework.jdbc.core.JdbcTemplate;
 import org.springframework.jdbc.datasource.DriverManagerDataSource;
+import org.springframework.jdbc.support.JdbcTransactionManager;
 import org.springframework.test.annotation.DirtiesContext;
 import org.springframework.test.util.ReflectionTestUtils;
+import org.springframework.transaction.PlatformTransactionManager;
+import org.springframework.transaction.TransactionManager;
+import org.springframework.transaction.annotation.AnnotationTransactionAttributeSource;
 import org.springframework.transaction.annotation.Transactional;
+import org.springframework.transaction.interceptor.TransactionInterceptor;
 
 /** One application with every kind of listener. Its configured servers do not exist. */
 @RscTest
@@ -61,6 +73,8 @@ class ApplicationTest {
 
     record Order(int totalAmount) {}
 
+    record Signup(@Email(message = "${validatedValue} is invalid") String email) {}
+
     @Autowired
     RscTemplate rsc;
 
@@ -72,7 +86,7 @@ class ApplicationTest {
 
     @SpringBootConfiguration
     @EnableAutoConfiguration
-    @Import({Listeners.class, Ledger.class})
+    @Import({Listeners.class, Ledger.class, Bookings.class, Journal.class})
     static class Application {
         @Bean
         Postgres postgres() throws IOException {
@@ -82,6 +96,22 @@ class ApplicationTest {
         @Bean
         DataSource dataSource(Postgres postgres) {
             return new DriverManagerDataSource(postgres.url);
+        }
+
+        /** Boot customizes only its own manager. */
+        @Bean
+        PlatformTransactionManager transactionManager(DataSource dataSource) {
+            var manager = new JdbcTransactionManager(dataSource);
+            manager.setTransactionExecutionListeners(List.of());
+            return manager;
+        }
+
+        @Bean
+        Object proxied(Journal journal, PlatformTransactionManager manager) {
+            var factory = new ProxyFactory(new Proxied(journal));
+            factory.addAdvice(new TransactionInterceptor(
+                    (TransactionManager) manager, new AnnotationTransactionAttributeSource()));
+            return factory.getProxy();
         }
     }
 
@@ -110,6 +140,14 @@ class ApplicationTest {
         void messages(List<Message<Order>> messages) {
             messages.forEach(message -> message.payload().totalAmount());
         }
+
+        @RscListener(stream = "signups", group = "payload", maxDeliveries = "1")
+        void signup(@Valid Signup signup) {}
+
+        @RscListener(stream = "signups", group = "messages", maxDeliveries = "1")
+        void signups(List<Message<@Valid Signup>> signups) {
+            signups.forEach(Message::payload);
+        }
     }
 
     static class Ledger {
@@ -118,13 +156,88 @@ class ApplicationTest {
 
         /** The constraint is checked only by the commit. */
         @RscListener(stream = "entries", group = "g", maxDeliveries = "1")
-        @Transactional(rollbackFor = Exception.class)
+        @Transactional
         void book(Order order) throws IOException {
             database.update("insert into ledger values (?)", order.totalAmount());
             if (order.totalAmount() < 0) {
                 throw new IOException("negative");
             }
         }
+    }
+
+    /** A service that the listeners call. */
+    static class Journal {
+        @Autowired
+        JdbcTemplate database;
+
+        @PostConstruct
+        void createTable() {
+            database.execute("create table journal (line text)");
+        }
+
+        @Transactional
+        void write(String line, Runnable next) {
+            database.update("insert into journal values (?)", line);
+            next.run();
+        }
+
+        List<String> linesOf(String prefix) {
+            return database.queryForList("select line from journal where line like ?", String.class, prefix + "%");
+        }
+    }
+
+    static class Bookings {
+        @Autowired
+        Journal journal;
+
+        @RscListener(stream = "slow", group = "own", handlerTimeout = "2s", maxDeliveries = "1")
+        @Transactional
+        void inOwnTransaction(Message<String> message) {
+            journal.write("slow listener", () -> awaitCancellation(message));
+        }
+
+        @RscListener(stream = "slow", group = "service", handlerTimeout = "2s", maxDeliveries = "1")
+        void inService(Message<String> message) {
+            try {
+                journal.write("slow service", () -> awaitCancellation(message));
+            } finally {
+                journal.write("slow cleanup", () -> {});
+            }
+        }
+
+        @RscListener(stream = "undeclared", group = "class", maxDeliveries = "1")
+        @Transactional(noRollbackFor = FileNotFoundException.class)
+        void throwsUndeclared(String kind) {
+            journal.write("undeclared " + kind, () -> {});
+            throwUndeclared(kind.equals("exempt") ? new FileNotFoundException() : new IOException());
+        }
+
+        /** It clears the interrupt, as catching an {@code InterruptedException} does. */
+        private static void awaitCancellation(Message<?> message) {
+            while (!message.isCancelled() || !Thread.interrupted()) {
+                LockSupport.park();
+            }
+        }
+    }
+
+    record Proxied(Journal journal) implements Booking {
+        @Override
+        @RscListener(stream = "undeclared", group = "proxy", maxDeliveries = "1")
+        @Transactional
+        public void book(String kind) {
+            journal.write("undeclared proxy", () -> {});
+            throwUndeclared(new IOException());
+        }
+    }
+
+    interface Booking {
+        void book(String kind);
+    }
+
+    /** As Kotlin and Lombok do. */
+    @SuppressWarnings("unchecked")
+    private static <E extends Exception> void throwUndeclared(Exception error) throws E {
+        throw (E) error;
     }
 
     @BeforeEach
@@ -196,6 +309,56 @@ class ApplicationTest {
         rsc.publish("entries", "b", new Order(3));
         assertThatThrownBy(() -> servers.waitUntilConsumed("entries", "g", DEADLINE))
                 .hasMessageContaining("had already handled");
+    }
+
+    @Test
+    void cancelledCallCommitsOnlyItsLaterTransactions() throws InterruptedException {
+        rsc.publish("slow", "a", "order");
+        servers.waitUntilConsumed("slow", "own", DEADLINE);
+        servers.waitUntilConsumed("slow", "service", DEADLINE);
+        assertThat(context.getBean(Journal.class).linesOf("slow")).containsExactly("slow cleanup");
+    }
+
+    @Test
+    void undeclaredExceptionRollsBackUnlessItIsExempt() throws InterruptedException {
+        List.of("usual", "exempt").forEach(kind -> rsc.publish("undeclared", "a", kind));
+        for (var group : List.of("class", "proxy")) {
+            servers.waitUntilConsumed("undeclared", group, DEADLINE);
+            assertThat(servers.deadLetters("undeclared", group, String.class)).hasSize(2);
+        }
+        var journal = context.getBean(Journal.class);
+        assertThat(journal.linesOf("undeclared")).containsExactly("undeclared exempt");
+
+        assertThatThrownBy(() -> journal.write("no listener", () -> throwUndeclared(new IOException())));
+        assertThat(journal.linesOf("no listener")).hasSize(1);
+    }
+
+    @Test
+    void invalidPayloadFailsWithoutBeingQuoted() throws InterruptedException {
+        List.of("secret", "a@example.com").forEach(email -> rsc.publish("signups", "a", new Signup(email)));
+        for (var group : List.of("payload", "messages")) {
+            servers.waitUntilConsumed("signups", group, DEADLINE);
+            assertThat(servers.deadLetters("signups", group, Signup.class)).singleElement()
+                    .extracting(letter -> letter.lastError().orElseThrow(), STRING)
+                    .contains("DecodeException", "email violates @Email")
+                    .doesNotContain("secret");
+        }
+    }
+
+    @Test
+    void unreadFailuresOfPublishesAreLoggedOnce(CapturedOutput output) {
+        var template = new RscTemplate(context.getBean(Clients.class));
+        var unencodable = new Object() {
+            public String getName() {
+                throw new IllegalStateException("secret");
+            }
+        };
+        IntStream.range(0, 30).forEach(number -> template.publishAsync("payloads", "a", unencodable));
+        template.close();
+        assertThat(output.getOut())
+                .containsOnlyOnce("failed to publish a message stream=payloads")
+                .contains("failed to publish more messages stream=payloads count=29")
+                .doesNotContain("secret");
     }
 
     @Test

@@ -3,6 +3,7 @@ package dev.rsc.spring;
 import static org.assertj.core.api.Assertions.assertThat;
 import static org.awaitility.Awaitility.await;
 
+import jakarta.validation.Valid;
 import java.io.IOException;
 import java.time.Duration;
 import java.util.List;
@@ -20,9 +21,7 @@ import org.springframework.boot.test.context.runner.ApplicationContextRunner;
 import org.springframework.boot.test.system.CapturedOutput;
 import org.springframework.boot.test.system.OutputCaptureExtension;
 import org.springframework.scheduling.annotation.Async;
-import org.springframework.transaction.annotation.EnableTransactionManagement;
-import org.springframework.transaction.annotation.RollbackOn;
-import org.springframework.transaction.annotation.Transactional;
+import org.springframework.transaction.interceptor.MatchAlwaysTransactionAttributeSource;
 
 @Timeout(120)
 @ExtendWith(OutputCaptureExtension.class)
@@ -44,17 +43,15 @@ class LifecycleTest {
         void bill(String order) {}
     }
 
-    static class CommitsWhenInterrupted {
+    static class Cancellations {
         @RscListener(stream = "orders", group = "g")
-        @Transactional(rollbackFor = IOException.class)
-        void bill(String order) throws IOException, InterruptedException {}
+        void cancel(String order) throws IOException {}
     }
 
-    @EnableTransactionManagement
-    static class DefaultRules {}
-
-    @EnableTransactionManagement(rollbackOn = RollbackOn.ALL_EXCEPTIONS)
-    static class AlwaysRollsBack {}
+    static class Validates {
+        @RscListener(stream = "orders", group = "g")
+        void bill(@Valid String order) {}
+    }
 
     static class Billing implements AutoCloseable {
         final BlockingQueue<String> events = new LinkedBlockingQueue<>();
@@ -95,13 +92,31 @@ class LifecycleTest {
     }
 
     @Test
-    void listenerThatCouldFailAndCommitIsRefused() {
-        withoutServers.withUserConfiguration(DefaultRules.class, CommitsWhenInterrupted.class).run(context -> {
+    void listenerWhoseSharedRulesCommitAfterAFailureIsRefused() {
+        withoutServers.withBean(MatchAlwaysTransactionAttributeSource.class)
+                .withUserConfiguration(Cancellations.class)
+                .run(context -> assertThat(context).getFailure().hasMessageContaining("would commit half its work"));
+    }
+
+    @Test
+    void listenersThatShareAGroupAreRefused() {
+        withoutServers.withUserConfiguration(Billing.class, Cancellations.class).run(context -> {
             assertThat(context).getFailure()
-                    .hasMessageContainingAll("InterruptedException", "rollbackFor = Exception.class");
+                    .hasMessageContainingAll("Billing.bill", "Cancellations.cancel", "sealed interface");
         });
-        withoutServers.withUserConfiguration(AlwaysRollsBack.class, CommitsWhenInterrupted.class).run(context -> {
-            assertThat(context.getBean(RscListenerRegistry.class).isRunning()).isFalse();
+    }
+
+    @Test
+    void validationWithoutAValidatorIsRefused() {
+        withoutServers.withUserConfiguration(Validates.class).run(context -> {
+            assertThat(context).getFailure().hasMessageContaining("spring-boot-starter-validation");
+        });
+    }
+
+    @Test
+    void jacksonSettingsWithoutAMapperAreRefused() {
+        withoutServers.withPropertyValues("spring.jackson.property-naming-strategy=SNAKE_CASE").run(context -> {
+            assertThat(context).getFailure().hasMessageContaining("spring.jackson.* cannot apply");
         });
     }
 

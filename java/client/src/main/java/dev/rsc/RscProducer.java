@@ -164,7 +164,9 @@ public final class RscProducer implements AutoCloseable {
                 fields.put("data", codec.encode(message.payload));
             }
         } catch (IOException | RuntimeException error) {
-            var invalid = new InvalidMessageException("nothing was published: failed to encode a payload: " + error);
+            // The codec's own text may quote the payload.
+            var invalid = new InvalidMessageException("nothing was published: failed to encode a payload of %s: %s"
+                    .formatted(message.payload.getClass(), error.getClass().getSimpleName()));
             invalid.initCause(error);
             throw invalid;
         }

@@ -10,7 +10,7 @@ import tools.jackson.core.JacksonException;
 import tools.jackson.databind.ObjectMapper;
 
 /** Like {@link JsonCodec}, with the Jackson of Boot 4. */
-record Jackson3Codec(ObjectMapper mapper) implements Codec {
+public record Jackson3Codec(ObjectMapper mapper) implements Codec {
     /** Returns the codec for the application's mapper. It is a class of its own, because Jackson 3 is optional. */
     static Optional<Codec> find(ApplicationContext context) {
         return Optional.ofNullable(context.getBeanProvider(ObjectMapper.class).getIfAvailable())

@@ -1,7 +1,11 @@
 package dev.rsc.spring;
 
+import dev.rsc.Codec;
 import dev.rsc.ConfigException;
 import dev.rsc.Message;
+import java.lang.annotation.Annotation;
+import java.lang.reflect.AnnotatedParameterizedType;
+import java.lang.reflect.AnnotatedType;
 import java.lang.reflect.InvocationTargetException;
 import java.lang.reflect.Method;
 import java.lang.reflect.Modifier;
@@ -9,6 +13,9 @@ import java.lang.reflect.Type;
 import java.time.Duration;
 import java.util.ArrayList;
 import java.util.List;
+import java.util.Objects;
+import java.util.Optional;
+import java.util.stream.Stream;
 import org.springframework.aop.support.AopUtils;
 import org.springframework.boot.context.properties.bind.BindContext;
 import org.springframework.boot.context.properties.bind.BindException;
@@ -20,15 +27,20 @@ import org.springframework.boot.context.properties.source.ConfigurationPropertyN
 import org.springframework.boot.context.properties.source.ConfigurationPropertySource;
 import org.springframework.boot.context.properties.source.ConfigurationPropertySources;
 import org.springframework.boot.context.properties.source.MapConfigurationPropertySource;
+import org.springframework.context.ApplicationContext;
+import org.springframework.context.ConfigurableApplicationContext;
 import org.springframework.core.GenericTypeResolver;
 import org.springframework.core.NestedExceptionUtils;
 import org.springframework.core.ResolvableType;
 import org.springframework.core.annotation.AnnotatedElementUtils;
+import org.springframework.core.annotation.AnnotatedMethod;
 import org.springframework.core.annotation.AnnotationUtils;
 import org.springframework.core.env.ConfigurableEnvironment;
 import org.springframework.core.env.Environment;
 import org.springframework.scheduling.annotation.Async;
+import org.springframework.util.ClassUtils;
 import org.springframework.util.ReflectionUtils;
+import org.springframework.validation.annotation.ValidationAnnotationUtils;
 
 /** A method with {@link RscListener}, which has passed the checks that need no server. */
 final class Listener {
@@ -37,17 +49,32 @@ final class Listener {
     final ConsumerProperties options;
     final Type payloadType;
     final boolean takesList;
-    private final boolean takesMessages;
+    final Codec codec;
     /** The proxy, so that a transaction ends before the message is acknowledged. */
-    private final Object bean;
+    final Object bean;
+    /** The class behind the proxy. */
+    final Class<?> type;
+    /** The method of {@link #type}. */
+    final Method declared;
+    /** The method of the proxy, which can be that of an interface. */
+    final Method method;
 
-    private final Method method;
+    private final boolean takesMessages;
 
-    Listener(Object bean, Class<?> type, Method declared, RscListener annotation, ConfigurableEnvironment environment) {
+    Listener(
+            Object bean,
+            Class<?> type,
+            Method declared,
+            RscListener annotation,
+            ConfigurableApplicationContext context,
+            Codec applicationCodec) {
         check(bean, type, declared);
         this.bean = bean;
+        this.type = type;
+        this.declared = declared;
         method = AopUtils.selectInvocableMethod(declared, bean.getClass());
         ReflectionUtils.makeAccessible(method);
+        var environment = context.getEnvironment();
         stream = environment.resolveRequiredPlaceholders(annotation.stream());
         group = environment.resolveRequiredPlaceholders(annotation.group());
         try {
@@ -67,6 +94,9 @@ final class Listener {
         takesMessages = element.toClass() == Message.class;
         var payload = takesMessages ? element.getGeneric() : element;
         payloadType = payload.resolve() == null ? Object.class : payload.getType();
+        codec = validationGroupsOf(declared)
+                .map(groups -> validating(applicationCodec, groups, context))
+                .orElse(applicationCodec);
     }
 
     static ConfigException refusal(Method method, String problem) {
@@ -87,6 +117,31 @@ final class Listener {
         if (AopUtils.isAopProxy(bean) && Modifier.isFinal(method.getModifiers())) {
             throw refusal(method, "must not be final, because Spring's proxy could not intercept it");
         }
+    }
+
+    /** Returns nothing unless the parameter, or one of its type arguments, has {@code Valid} or {@code Validated}. */
+    private static Optional<Class<?>[]> validationGroupsOf(Method method) {
+        // These include the annotations in the bean's interfaces.
+        var ofParameter = new AnnotatedMethod(method).getMethodParameters()[0].getParameterAnnotations();
+        return Stream.concat(Stream.of(ofParameter), annotationsIn(method.getAnnotatedParameterTypes()[0]))
+                .map(ValidationAnnotationUtils::determineValidationHints)
+                .filter(Objects::nonNull)
+                .findFirst()
+                .map(hints -> Stream.of(hints).filter(Class.class::isInstance).toArray(Class<?>[]::new));
+    }
+
+    private static Stream<Annotation> annotationsIn(AnnotatedType type) {
+        var arguments = type instanceof AnnotatedParameterizedType generic
+                ? Stream.of(generic.getAnnotatedActualTypeArguments())
+                : Stream.<AnnotatedType>empty();
+        return Stream.concat(Stream.of(type.getAnnotations()), arguments.flatMap(Listener::annotationsIn));
+    }
+
+    private Codec validating(Codec plain, Class<?>[] groups, ApplicationContext context) {
+        var hasValidation = ClassUtils.isPresent("jakarta.validation.Validator", null);
+        return (hasValidation ? ValidatingCodec.find(context, plain, groups) : Optional.<Codec>empty())
+                .orElseThrow(() -> refusal(declared, "has a payload to validate, but the application has no "
+                        + "validator; add the dependency spring-boot-starter-validation"));
     }
 
     /** Binds the annotation's attributes as if they were properties with the highest precedence. */

@@ -2,6 +2,7 @@ package dev.rsc.spring;
 
 import com.fasterxml.jackson.databind.ObjectMapper;
 import dev.rsc.Codec;
+import dev.rsc.ConfigException;
 import dev.rsc.JsonCodec;
 import io.micrometer.core.instrument.MeterRegistry;
 import io.micrometer.observation.ObservationRegistry;
@@ -11,6 +12,8 @@ import org.springframework.boot.autoconfigure.AutoConfiguration;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnClass;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnMissingBean;
 import org.springframework.boot.context.properties.EnableConfigurationProperties;
+import org.springframework.boot.context.properties.bind.Bindable;
+import org.springframework.boot.context.properties.bind.Binder;
 import org.springframework.context.ApplicationContext;
 import org.springframework.context.ConfigurableApplicationContext;
 import org.springframework.context.annotation.Bean;
@@ -26,10 +29,25 @@ public class RscAutoConfiguration {
     @ConditionalOnMissingBean
     Codec rscCodec(ApplicationContext context) {
         var hasJackson3 = ClassUtils.isPresent("tools.jackson.databind.ObjectMapper", context.getClassLoader());
-        return (hasJackson3 ? Jackson3Codec.find(context) : Optional.<Codec>empty()).orElseGet(() -> {
-            var mapper = context.getBeanProvider(ObjectMapper.class).getIfAvailable();
-            return mapper == null ? new JsonCodec() : new JsonCodec(mapper);
-        });
+        var ofJackson3 = hasJackson3 ? Jackson3Codec.find(context) : Optional.<Codec>empty();
+        var ofJackson2 = Optional.ofNullable(context.getBeanProvider(ObjectMapper.class).getIfAvailable())
+                .<Codec>map(JsonCodec::new);
+        if (ofJackson3.isPresent() && ofJackson2.isPresent()) {
+            throw new ConfigException("the application has mappers of both Jackson 2 and Jackson 3; choose the one "
+                    + "for payloads with a Codec bean: new JsonCodec(mapper) or new Jackson3Codec(mapper)");
+        }
+        return ofJackson3.or(() -> ofJackson2).orElseGet(() -> codecWithoutMapper(context));
+    }
+
+    /** The starter depends on Boot's starter for JSON, so a mapper is missing only if that is excluded. */
+    private static Codec codecWithoutMapper(ApplicationContext context) {
+        var settings = Binder.get(context.getEnvironment())
+                .bind("spring.jackson", Bindable.mapOf(String.class, Object.class));
+        if (settings.isBound()) {
+            throw new ConfigException("the properties spring.jackson.* cannot apply to payloads, because the "
+                    + "application has no ObjectMapper; enable JacksonAutoConfiguration, or define a Codec bean");
+        }
+        return new JsonCodec();
     }
 
     @Bean

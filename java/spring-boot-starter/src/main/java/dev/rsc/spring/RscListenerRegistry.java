@@ -14,12 +14,17 @@ import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CopyOnWriteArrayList;
 import org.slf4j.Logger;
 import org.slf4j.LoggerFactory;
+import org.springframework.aop.framework.AopProxyUtils;
+import org.springframework.aop.framework.ProxyConfig;
 import org.springframework.aop.framework.autoproxy.AutoProxyUtils;
 import org.springframework.aop.scope.ScopedProxyUtils;
+import org.springframework.aop.support.AopUtils;
+import org.springframework.beans.factory.FactoryBean;
 import org.springframework.beans.factory.SmartInitializingSingleton;
 import org.springframework.boot.context.properties.bind.Binder;
 import org.springframework.context.ConfigurableApplicationContext;
 import org.springframework.context.SmartLifecycle;
+import org.springframework.core.DecoratingProxy;
 import org.springframework.core.MethodIntrospector;
 import org.springframework.core.annotation.AnnotatedElementUtils;
 import org.springframework.core.annotation.AnnotationUtils;
@@ -35,6 +40,8 @@ public final class RscListenerRegistry implements SmartInitializingSingleton, Sm
     private static final String SHUTDOWN_TIMEOUT = "spring.lifecycle.timeout-per-shutdown-phase";
     private static final Duration DEFAULT_SHUTDOWN_TIMEOUT = Duration.ofSeconds(30);
     private static final int FIRST_JAVA_WITH_VIRTUAL_THREADS = 21;
+    private static final boolean HAS_TRANSACTIONS =
+            ClassUtils.isPresent("org.springframework.transaction.TransactionDefinition", null);
 
     private final ConfigurableApplicationContext context;
     private final Clients clients;
@@ -49,14 +56,31 @@ public final class RscListenerRegistry implements SmartInitializingSingleton, Sm
 
     @Override
     public void afterSingletonsInstantiated() {
-        var beans = context.getBeanFactory();
-        for (var name : beans.getBeanNamesForType(Object.class)) {
-            var type = ScopedProxyUtils.isScopedTarget(name) ? null : AutoProxyUtils.determineTargetClass(beans, name);
+        for (var name : context.getBeanNamesForType(Object.class)) {
+            var type = ScopedProxyUtils.isScopedTarget(name) ? null : targetClassOf(name);
             if (type != null && AnnotationUtils.isCandidateClass(type, RscListener.class)) {
                 addListeners(name, ClassUtils.getUserClass(type));
             }
         }
+        if (HAS_TRANSACTIONS) {
+            Transactions.prepare(context, listeners);
+        }
         clients.servers().prepare(listeners);
+    }
+
+    /** Returns the class behind a bean's proxies, or {@code null} if it is unknown. */
+    private Class<?> targetClassOf(String name) {
+        var beans = context.getBeanFactory();
+        // The bean factory knows the targets of only those proxies that its post-processors have created.
+        var singleton = beans.getSingleton(name);
+        var isProxyFactory = singleton instanceof FactoryBean && singleton instanceof ProxyConfig;
+        var bean = isProxyFactory ? beans.getBean(name) : singleton;
+        if (bean instanceof DecoratingProxy proxy) {
+            return proxy.getDecoratedClass();
+        }
+        return AopUtils.isAopProxy(bean)
+                ? AopProxyUtils.ultimateTargetClass(bean)
+                : AutoProxyUtils.determineTargetClass(beans, name);
     }
 
     private void addListeners(String name, Class<?> type) {
@@ -70,12 +94,20 @@ public final class RscListenerRegistry implements SmartInitializingSingleton, Sm
             LOGGER.debug("failed to look for listeners bean={}", name, unresolvable);
             return;
         }
-        methods.forEach((method, annotation) -> {
-            if (ClassUtils.isPresent("org.springframework.transaction.TransactionDefinition", null)) {
-                TransactionCheck.check(context, type, method);
+        methods.forEach((method, annotation) ->
+                add(new Listener(context.getBean(name), type, method, annotation, context, clients.codec())));
+    }
+
+    private void add(Listener added) {
+        for (var other : listeners) {
+            if (other.stream.equals(added.stream) && other.group.equals(added.group)) {
+                throw Listener.refusal(added.declared, "has the same stream and group as "
+                        + ClassUtils.getQualifiedMethodName(other.declared) + " (" + added + "), so each would get "
+                        + "only some of the messages, whatever their type; write one listener for a sealed interface "
+                        + "with @JsonTypeInfo, or give each listener its own group");
             }
-            listeners.add(new Listener(context.getBean(name), type, method, annotation, context.getEnvironment()));
-        });
+        }
+        listeners.add(added);
     }
 
     /** Starts all listeners, or none. It fails if one has not joined its group within 10 s. */
@@ -87,7 +119,7 @@ public final class RscListenerRegistry implements SmartInitializingSingleton, Sm
         try {
             for (var listener : listeners) {
                 warnIfDrainOutlastsShutdown(listener);
-                var handler = clients.servers().intercept(Observations.observed(listener, clients.observations()));
+                var handler = handlerOf(listener);
                 containers.add(new ListenerContainer(listener, () -> startConsumer(listener, handler)));
             }
             isRunning = true;
@@ -98,8 +130,14 @@ public final class RscListenerRegistry implements SmartInitializingSingleton, Sm
         }
     }
 
+    private BatchHandler<Object> handlerOf(Listener listener) {
+        var observed = Observations.observed(listener, clients.observations());
+        return clients.servers().intercept(HAS_TRANSACTIONS ? Transactions.guarded(listener, observed) : observed);
+    }
+
     private RscConsumer startConsumer(Listener listener, BatchHandler<Object> handler) {
         var builder = clients.configure(RscConsumer.builder(listener.stream, listener.group)).shutdownHook(false);
+        builder.codec(listener.codec);
         listener.options.applyTo(builder);
         var usesVirtualThreads =
                 context.getEnvironment().getProperty("spring.threads.virtual.enabled", Boolean.class, false);

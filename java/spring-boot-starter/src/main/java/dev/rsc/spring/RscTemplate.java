@@ -2,6 +2,7 @@ package dev.rsc.spring;
 
 import dev.rsc.OutgoingMessage;
 import dev.rsc.Published;
+import dev.rsc.RscException;
 import dev.rsc.RscGroup;
 import dev.rsc.RscProducer;
 import java.util.List;
@@ -19,6 +20,7 @@ public class RscTemplate implements AutoCloseable {
     private final Clients clients;
     private final Map<String, RscProducer> producers = new ConcurrentHashMap<>();
     private final Map<List<String>, RscGroup> groups = new ConcurrentHashMap<>();
+    private final PublishFailureLog failures = new PublishFailureLog();
     private volatile boolean isClosed;
 
     RscTemplate(Clients clients) {
@@ -35,12 +37,17 @@ public class RscTemplate implements AutoCloseable {
         return observe(stream, publish -> producer(stream).publish(publish.traced(message)));
     }
 
-    /** Like {@link #publish(String, String, Object)}, but returns a future. */
+    /** Like {@link #publish(String, String, Object)}, but returns a future. A failure is also logged. */
     public CompletableFuture<Published> publishAsync(String stream, String key, Object payload) {
-        var message = OutgoingMessage.of(key, payload);
-        var producer = producer(stream);
         var publish = Observations.startPublish(stream, clients.observations());
-        return producer.publishAsync(publish.traced(message)).whenComplete((published, error) -> publish.end(error));
+        var reported = send(stream, key, payload, publish).whenComplete((published, error) -> {
+            publish.end(error);
+            if (error != null) {
+                failures.add(stream, error);
+            }
+        });
+        // A stage does not run if its own future is cancelled or has timed out.
+        return reported.copy();
     }
 
     /** Publishes several messages, keeping the order of each key. It is not atomic. */
@@ -62,6 +69,15 @@ public class RscTemplate implements AutoCloseable {
         isClosed = true;
         producers.values().forEach(RscProducer::close);
         groups.values().forEach(RscGroup::close);
+        failures.flush();
+    }
+
+    private CompletableFuture<Published> send(String stream, String key, Object payload, Observations.Publish publish) {
+        try {
+            return producer(stream).publishAsync(publish.traced(OutgoingMessage.of(key, payload)));
+        } catch (RscException error) {
+            return CompletableFuture.failedFuture(error);
+        }
     }
 
     private <T> T observe(String stream, Function<Observations.Publish, T> call) {
