@@ -53,6 +53,8 @@ pub(super) enum Request {
     Consume { id: u64, group: String, batches: Option<Batches>, settings: Settings },
     /// Starts a producer.
     Produce { id: u64, settings: Settings },
+    /// Fails unless the servers of a producer can be used, whatever its stream. It opens no client.
+    Probe { id: u64, settings: Settings },
     /// Makes one call of a producer. The reply lists the result of each message.
     Publish(Publish),
     /// Creates a client for the keys of a group.

@@ -24,7 +24,7 @@ use listenfd::ListenFd;
 use metrics_exporter_prometheus::PrometheusHandle;
 use parking_lot::Mutex;
 use rsc_client::group::Group;
-use rsc_client::producer::{Producer, PublishError, Published};
+use rsc_client::producer::{Producer, ProducerFactory, PublishError, Published};
 use rsc_process::client::status::install_recorder;
 use rsc_process::logging::{LogFormat, keep_only_warnings};
 use rustix::io::Errno;
@@ -285,6 +285,7 @@ impl Child {
                 }
             }
             Request::Produce { id, settings } => self.produce(id, &settings),
+            Request::Probe { id, settings } => self.probe(id, &settings),
             Request::Publish(publish) => self.publish(publish),
             Request::OpenGroup { id, group, settings } => {
                 self.parent.reply(id, self.open_group(id, group, &settings));
@@ -342,6 +343,16 @@ impl Child {
         self.reply_later(id, async move {
             clients.insert(id, Client::Producer(builder?.start().await?));
             Ok(Value::Null)
+        });
+    }
+
+    fn probe(&mut self, id: u64, settings: &Settings) {
+        let builder = settings.producer(&self.parent);
+        self.reply_later(id, async move {
+            match ProducerFactory::new(builder?)?.unreachable_reason().await? {
+                Some(reason) => Err(Failure::new("StartError", reason)),
+                None => Ok(Value::Null),
+            }
         });
     }
 

@@ -1,10 +1,12 @@
 package dev.rsc.spring;
 
+import static java.nio.charset.StandardCharsets.UTF_8;
 import static org.assertj.core.api.Assertions.assertThat;
 import static org.assertj.core.api.Assertions.assertThatThrownBy;
 import static org.assertj.core.api.InstanceOfAssertFactories.STRING;
 import static org.awaitility.Awaitility.await;
 
+import dev.rsc.Codec;
 import dev.rsc.Message;
 import dev.rsc.OutgoingMessage;
 import dev.rsc.RscProducer;
@@ -33,8 +35,10 @@ import org.junit.jupiter.api.extension.ExtendWith;
 import org.springframework.aop.framework.ProxyFactory;
 import org.springframework.beans.factory.annotation.Autowired;
 import org.springframework.boot.SpringBootConfiguration;
+import org.springframework.boot.autoconfigure.AutoConfigurations;
 import org.springframework.boot.autoconfigure.EnableAutoConfiguration;
 import org.springframework.boot.test.context.SpringBootTest;
+import org.springframework.boot.test.context.runner.ApplicationContextRunner;
 import org.springframework.boot.test.system.CapturedOutput;
 import org.springframework.boot.test.system.OutputCaptureExtension;
 import org.springframework.context.ApplicationContext;
@@ -74,6 +78,12 @@ class ApplicationTest {
     record Order(int totalAmount) {}
 
     record Signup(@Email(message = "${validatedValue} is invalid") String email) {}
+
+    static class Unconstructible {
+        Unconstructible(int one, int other) {}
+
+        Unconstructible(String one, String other) {}
+    }
 
     @Autowired
     RscTemplate rsc;
@@ -256,6 +266,7 @@ class ApplicationTest {
         assertThat(List.of(letter.payload(), letter.deliveryCount())).containsExactly(new Order(0), 2L);
         assertThat(rsc.group("payloads", "g").key("a").deadLetters(Order.class, 10)).hasSize(1);
         await().atMost(DEADLINE).until(() -> output.getOut().contains("Listeners.payload(ApplicationTest.java"));
+        assertThat(output.getOut()).containsPattern("\\[[0-9a-f]{32}-[0-9a-f]{16}].*handler failed.*Arithmetic");
         await().atMost(DEADLINE).until(() -> health().equals("UP"));
 
         var meters = context.getBean(MeterRegistry.class);
@@ -304,6 +315,8 @@ class ApplicationTest {
         assertThat(database.queryForList("select amount from ledger", Integer.class)).containsExactly(1, 2);
         var failed = servers.deadLetters("entries", "g", Order.class).stream().map(Message::payload);
         assertThat(failed).containsExactly(new Order(1), new Order(-1));
+        assertThat(servers.deadLetters("entries", "g", Order.class).get(0).lastError().orElseThrow())
+                .containsOnlyOnce("duplicate key value");
 
         servers.repeatDeliveries(true);
         rsc.publish("entries", "b", new Order(3));
@@ -346,6 +359,30 @@ class ApplicationTest {
     }
 
     @Test
+    void faultOfThePayloadsClassIsShownWithoutThePayload() {
+        var codec = context.getBean(Codec.class);
+        assertThatThrownBy(() -> codec.decode("{\"one\": \"secret\"}".getBytes(UTF_8), Unconstructible.class))
+                .hasMessageContaining("no Creators, like default constructor, exist");
+        assertThatThrownBy(() -> codec.decode("\"secret\"".getBytes(UTF_8), Unconstructible.class))
+                .hasMessageNotContaining("secret");
+    }
+
+    @Test
+    void applicationThatOnlyPublishesIsDownUntilTheServersHaveAnswered() {
+        var publisher = new ApplicationContextRunner()
+                .withConfiguration(AutoConfigurations.of(RscAutoConfiguration.class))
+                .withPropertyValues("rsc.redis.url=" + servers.deployment().redisUrl());
+        publisher.withPropertyValues("rsc.coordinator=" + servers.deployment().coordinatorUrl())
+                .run(started -> assertThat(healthOf(started)).isEqualTo("UP"));
+        var misdirected = publisher.withPropertyValues("rsc.coordinator=http://127.0.0.1:1");
+        misdirected.run(started -> assertThat(healthOf(started)).isEqualTo("DOWN"));
+        misdirected.withPropertyValues("rsc.auto-startup=false")
+                .run(started -> assertThat(healthOf(started)).isEqualTo("UP"));
+        misdirected.withPropertyValues("management.health.rsc.enabled=false")
+                .run(started -> assertThat(started).doesNotHaveBean("rscHealthIndicator"));
+    }
+
+    @Test
     void unreadFailuresOfPublishesAreLoggedOnce(CapturedOutput output) {
         var template = new RscTemplate(context.getBean(Clients.class));
         var unencodable = new Object() {
@@ -382,8 +419,12 @@ class ApplicationTest {
         assertThat(RECEIVED).containsExactly(10);
     }
 
-    /** The indicator's type depends on the version of Boot. */
     private String health() {
+        return healthOf(context);
+    }
+
+    /** The indicator's type depends on the version of Boot. */
+    static String healthOf(ApplicationContext context) {
         Object health = ReflectionTestUtils.invokeMethod(context.getBean("rscHealthIndicator"), "health");
         Object status = ReflectionTestUtils.invokeMethod(health, "getStatus");
         return status.toString();

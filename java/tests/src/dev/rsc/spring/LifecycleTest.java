@@ -135,6 +135,10 @@ class LifecycleTest {
         var billing = new AtomicReference<Billing>();
         runner.withUserConfiguration(RscTestServers.class, Billing.class).run(context -> {
             billing.set(context.getBean(Billing.class));
+            context.getBean(RscListenerRegistry.class).stop();
+            assertThat(ApplicationTest.healthOf(context)).isEqualTo("DOWN");
+            context.getBean(RscListenerRegistry.class).start();
+            assertThat(ApplicationTest.healthOf(context)).isEqualTo("UP");
             context.getBean(RscTemplate.class).publish("orders", "a", "order");
             assertThat(List.of(billing.get().events.take(), billing.get().events.take())).contains("waiting");
             assertThat(Thread.getAllStackTraces().keySet())

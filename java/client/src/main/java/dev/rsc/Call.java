@@ -5,9 +5,9 @@ import java.util.List;
 import java.util.Map;
 import java.util.Objects;
 import java.util.Set;
+import java.util.StringJoiner;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.TimeUnit;
-import java.util.stream.Collectors;
 import java.util.stream.Stream;
 
 /** One call of a handler, from its line until its thread has left the handler. */
@@ -140,8 +140,13 @@ final class Call implements Runnable {
         return entry.key() != null || entry.keyBase64() != null;
     }
 
+    /** Returns an exception and its causes. */
+    static List<Throwable> chainOf(Throwable error) {
+        return Stream.iterate(error, Objects::nonNull, Throwable::getCause).limit(MAX_CAUSES).toList();
+    }
+
     private Object outcomeOf(Throwable error) {
-        var chain = Stream.iterate(error, Objects::nonNull, Throwable::getCause).limit(MAX_CAUSES).toList();
+        var chain = chainOf(error);
         var isPermanent = chain.stream().anyMatch(PermanentException.class::isInstance);
         for (var link : chain) {
             if (link instanceof DeclinedException declined && !isPermanent) {
@@ -152,17 +157,30 @@ final class Call implements Runnable {
         if (cancellation == null) {
             child.log.rememberFailure(receiver.stream(), receiver.group(), deliveries, error);
         }
-        var text = chain.stream().map(Call::describe).collect(Collectors.joining(": "));
+        var text = describe(chain);
         var shortened = text.substring(0, Math.min(text.length(), MAX_ERROR_LENGTH));
         return Map.of(isPermanent ? "permanent" : "failed", shortened);
     }
 
-    private static String describe(Throwable error) {
-        var name = error.getClass().getSimpleName();
+    /** A wrapper often repeats the message of its cause, as Spring's do for an SQL error. */
+    private static String describe(List<Throwable> chain) {
+        var text = new StringJoiner(": ");
+        for (var link : chain) {
+            var message = messageOf(link);
+            var isNew = message != null && !text.toString().contains(message);
+            text.add(link.getClass().getSimpleName());
+            if (isNew) {
+                text.add(message);
+            }
+        }
+        return text.toString();
+    }
+
+    private static String messageOf(Throwable error) {
         try {
-            return error.getMessage() == null ? name : name + ": " + error.getMessage();
+            return error.getMessage();
         } catch (RuntimeException unreadable) {
-            return name;
+            return null;
         }
     }
 }

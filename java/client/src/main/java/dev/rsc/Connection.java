@@ -12,12 +12,7 @@ import java.util.concurrent.locks.ReentrantLock;
 /** Opens a producer or a group's client in the child on demand, and again after that child has ended. */
 final class Connection implements AutoCloseable {
     /** A client in a child. */
-    record Session(Child child, long id) {
-        void close() {
-            child.send("stop", Map.of("client", id));
-            child.release();
-        }
-    }
+    record Session(Child child, long id) {}
 
     private final String type;
     private final Map<String, Object> names;
@@ -26,7 +21,11 @@ final class Connection implements AutoCloseable {
     private final Lock lock = new ReentrantLock(true);
 
     private final Set<CompletableFuture<?>> pending = ConcurrentHashMap.newKeySet();
+    /** It is kept after a failed attempt, so that the next one need not start a process. */
+    private Child child;
+
     private Session session;
+    private volatile RscException lastFailure;
     private boolean isClosed;
 
     /** {@code type} and {@code names} make the request that opens the client. */
@@ -36,38 +35,58 @@ final class Connection implements AutoCloseable {
         this.settings = settings;
     }
 
-    /** Opens the client if necessary. It blocks until then. */
+    /** Opens the client if necessary. It blocks until then, and all callers that wait for an attempt share it. */
     Session open() {
+        var earlierFailure = lastFailure;
         lock.lock();
         try {
-            if (isClosed) {
-                throw new IllegalStateException("the client of " + settings.stream() + " is closed");
+            if (session == null && lastFailure != earlierFailure) {
+                throw lastFailure;
             }
-            if (session != null && session.child().hasFailed()) {
-                session.close();
-                session = null;
-            }
+            var running = runningChild();
             if (session == null) {
-                session = openSession();
+                var opened = new Session(running, running.nextId());
+                Wire.await(running.request(opened.id(), type, openingBody()));
+                session = opened;
             }
             return session;
+        } catch (RscException error) {
+            lastFailure = error;
+            throw error;
         } finally {
             lock.unlock();
         }
     }
 
-    private Session openSession() {
+    /** Checks the servers in a producer's settings, without opening the client. */
+    void probe() {
+        Wire.await(runningChild().request("probe", openingBody()));
+    }
+
+    private Child runningChild() {
+        lock.lock();
+        try {
+            if (isClosed) {
+                throw new IllegalStateException("the client of " + settings.stream() + " is closed");
+            }
+            if (child != null && child.hasFailed()) {
+                child.release();
+                child = null;
+                session = null;
+            }
+            if (child == null) {
+                child = Child.acquire(settings.program());
+            }
+            return child;
+        } finally {
+            lock.unlock();
+        }
+    }
+
+    private Map<String, Object> openingBody() {
         var body = new HashMap<>(names);
         body.put("settings", settings.encode());
-        var child = Child.acquire(settings.program());
-        var opened = new Session(child, child.nextId());
-        try {
-            Wire.await(child.request(opened.id(), type, body));
-            return opened;
-        } catch (RuntimeException error) {
-            opened.close();
-            throw error;
-        }
+        return body;
     }
 
     /** Sends a request of this client, for which {@link #close} waits. */
@@ -83,10 +102,13 @@ final class Connection implements AutoCloseable {
     @Override
     public void close() {
         Session last;
+        Child acquired;
         lock.lock();
         try {
             isClosed = true;
             last = session;
+            acquired = child;
+            child = null;
             session = null;
         } finally {
             lock.unlock();
@@ -94,7 +116,10 @@ final class Connection implements AutoCloseable {
         // Each caller gets its own failure.
         pending.forEach(reply -> reply.exceptionally(error -> null).join());
         if (last != null) {
-            last.close();
+            last.child().send("stop", Map.of("client", last.id()));
+        }
+        if (acquired != null) {
+            acquired.release();
         }
     }
 }

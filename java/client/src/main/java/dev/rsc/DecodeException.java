@@ -5,4 +5,8 @@ public class DecodeException extends RscException {
     public DecodeException(String message) {
         super(message);
     }
+
+    public DecodeException(String message, Throwable cause) {
+        super(message, cause);
+    }
 }

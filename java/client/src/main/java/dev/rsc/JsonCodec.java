@@ -1,13 +1,17 @@
 package dev.rsc;
 
+import com.fasterxml.jackson.core.JsonProcessingException;
 import com.fasterxml.jackson.databind.DeserializationFeature;
 import com.fasterxml.jackson.databind.JsonMappingException;
 import com.fasterxml.jackson.databind.ObjectMapper;
 import com.fasterxml.jackson.databind.SerializationFeature;
+import com.fasterxml.jackson.databind.exc.InvalidDefinitionException;
+import com.fasterxml.jackson.databind.exc.MismatchedInputException;
 import com.fasterxml.jackson.databind.json.JsonMapper;
 import com.fasterxml.jackson.datatype.jsr310.JavaTimeModule;
 import java.io.IOException;
 import java.lang.reflect.Type;
+import java.util.Objects;
 
 /** Stores payloads as JSON, which the clients of the other languages read and write too. It is the default. */
 public final class JsonCodec implements Codec {
@@ -40,7 +44,27 @@ public final class JsonCodec implements Codec {
             return mapper.readValue(data, mapper.constructType(type));
         } catch (JsonMappingException error) {
             var place = error.getPath().isEmpty() ? "the top level" : error.getPathReference();
-            throw new DecodeException(error.getClass().getSimpleName() + " at " + place);
+            throw new DecodeException(error.getClass().getSimpleName() + " at " + place + detailOf(error), error);
         }
+    }
+
+    /** Jackson's text can quote the payload. It cannot if an empty object gets the same, as for a faulty class. */
+    private String detailOf(JsonMappingException error) {
+        Type failed = null;
+        if (error instanceof InvalidDefinitionException invalid) {
+            failed = invalid.getType();
+        } else if (error instanceof MismatchedInputException mismatched) {
+            failed = mismatched.getTargetType();
+        }
+        try {
+            if (failed != null) {
+                mapper.readValue("{}", mapper.constructType(failed));
+            }
+        } catch (JsonProcessingException ofEmpty) {
+            if (Objects.equals(ofEmpty.getOriginalMessage(), error.getOriginalMessage())) {
+                return ": " + ofEmpty.getOriginalMessage();
+            }
+        }
+        return "";
     }
 }

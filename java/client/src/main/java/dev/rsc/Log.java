@@ -6,10 +6,12 @@ import java.io.BufferedReader;
 import java.io.IOException;
 import java.util.ArrayList;
 import java.util.List;
+import java.util.Map;
 import java.util.Set;
 import java.util.stream.Collectors;
 import org.slf4j.Logger;
 import org.slf4j.LoggerFactory;
+import org.slf4j.MDC;
 import org.slf4j.event.Level;
 
 /** Passes the child's log to SLF4J. The Rust client decides what to log, and at which level. */
@@ -21,13 +23,13 @@ final class Log {
 
     private static final Set<String> OMITTED_FIELDS = Set.of("timestamp", "level", "target", "message");
 
-    /** The messages of one call, which belong to one group. */
-    private record Failure(String group, Set<String> messages, Throwable error) {}
+    /** The messages of one call, which belong to one group, and its thread's MDC, which may be {@code null}. */
+    private record Failure(String group, Set<String> messages, Throwable error, Map<String, String> context) {}
 
     /** The exceptions of handlers that wait for the child's lines about them, oldest first. */
     private final List<Failure> failures = new ArrayList<>();
 
-    /** Keeps a handler's exception, so that the line about it has the stack trace. */
+    /** Keeps a handler's exception, so that the line about it has the stack trace and the MDC, such as a trace ID. */
     synchronized void rememberFailure(String stream, String group, List<Wire.Delivery> deliveries, Throwable error) {
         if (failures.size() == MAX_WAITING_FAILURES) {
             failures.remove(0);
@@ -35,15 +37,15 @@ final class Log {
         var messages = deliveries.stream()
                 .map(Wire.Delivery::message)
                 .map(message -> stream + ":" + message.shard() + "/" + message.entryId());
-        failures.add(new Failure(group, messages.collect(Collectors.toSet()), error));
+        failures.add(new Failure(group, messages.collect(Collectors.toSet()), error, MDC.getCopyOfContextMap()));
     }
 
-    private synchronized Throwable takeFailure(JsonNode line) {
+    private synchronized Failure takeFailure(JsonNode line) {
         var message = line.path("shard").asText() + "/" + line.path("id").asText();
         for (int index = failures.size() - 1; index >= 0; index--) {
             var failure = failures.get(index);
             if (failure.group().equals(line.path("group").asText()) && failure.messages().contains(message)) {
-                return failures.remove(index).error();
+                return failures.remove(index);
             }
         }
         return null;
@@ -82,6 +84,14 @@ final class Log {
             }
         }
         // A repeated failure is a warning, and needs no second stack trace.
-        LOGGER.atLevel(level).setCause(level == Level.ERROR ? failure : null).log("{}", text.toString());
+        var cause = failure != null && level == Level.ERROR ? failure.error() : null;
+        try {
+            if (failure != null && failure.context() != null) {
+                MDC.setContextMap(failure.context());
+            }
+            LOGGER.atLevel(level).setCause(cause).log("{}", text.toString());
+        } finally {
+            MDC.clear();
+        }
     }
 }

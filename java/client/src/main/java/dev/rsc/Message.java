@@ -86,12 +86,28 @@ public final class Message<T> {
             throw fieldError(DATA, "is missing");
         }
         try {
-            payload = (T) codec.decode(data, type);
+            payload = (T) (type == byte[].class ? data.clone() : codec.decode(data, type));
             return payload;
         } catch (IOException | RuntimeException error) {
             var reason = error instanceof DecodeException ? error.getMessage() : error.getClass().getSimpleName();
-            throw fieldError(DATA, "cannot be decoded as " + type.getTypeName() + ": " + reason);
+            var failure = fieldError(DATA, "cannot be decoded as " + type.getTypeName() + ": " + reason);
+            failure.initCause(decisionIn(error));
+            throw failure;
         }
+    }
+
+    /** Returns the exception that decides what becomes of the message, without causes that may quote the data. */
+    private static RuntimeException decisionIn(Exception error) {
+        DeclinedException declined = null;
+        for (var link : Call.chainOf(error)) {
+            if (link instanceof PermanentException) {
+                return new PermanentException(link.getMessage());
+            }
+            if (link instanceof DeclinedException found) {
+                declined = found;
+            }
+        }
+        return declined;
     }
 
     /** Returns all raw fields, including {@code data}. */

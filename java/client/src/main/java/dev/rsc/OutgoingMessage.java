@@ -20,7 +20,8 @@ public final class OutgoingMessage {
 
     /**
      * @param key messages with the same key stay in order
-     * @param payload is encoded into the field {@code data}, which is left out if it is {@code null}
+     * @param payload is encoded into the field {@code data}, which is left out if it is {@code null}. A {@code byte[]}
+     *     is stored as it is.
      */
     public static OutgoingMessage of(String key, Object payload) {
         return of(Wire.utf8(Objects.requireNonNull(key, "key")), payload);

@@ -41,7 +41,7 @@ final class Program {
             return start(Objects.requireNonNullElse(installed, "rsc"), arguments);
         } catch (IOException error) {
             var advice = packaged != null
-                    ? "the temporary directory may be read-only, shared or noexec; " + INSTALL_IT
+                    ? "the temporary directory may be read-only or noexec; " + INSTALL_IT
                     : "add the dependency dev.rsc:rsc-program with the classifier " + platform() + ", or " + INSTALL_IT;
             var hint = installed != null ? "check the setting " + PROPERTY : advice;
             throw new ChildProcessException("failed to start rsc: " + error + "; " + hint, error);
@@ -50,7 +50,7 @@ final class Program {
 
     /** A running program does not need its file, so nothing is left behind even if the JVM is killed. */
     private static Process unpackAndStart(URL packaged, String[] arguments) throws IOException {
-        try (var directory = PrivateDirectory.create();
+        try (var directory = PrivateDirectory.create(/* isForProgram= */ true);
                 var content = packaged.openStream()) {
             var file = directory.resolve("rsc");
             // Unlike a channel, this stream stays open if the thread is interrupted.

@@ -20,8 +20,8 @@ import java.util.function.Supplier;
 /**
  * Publishes each message to the shard for its key, in the order of the calls. Share one between all threads.
  *
- * <p>It connects when it is first used, which can fail as {@link #start} does. An interrupt does not end a call, so
- * that its outcome is known. A call throws {@link IllegalStateException} after {@link #close}.
+ * <p>It connects when it is first used. Every failed publish is a {@link PublishException}, also if it cannot connect
+ * or is closed. An interrupt does not end a call, so that its outcome is known.
  */
 public final class RscProducer implements AutoCloseable {
     /** The child holds about this much of a producer's messages, and at least one call. Other calls wait. */
@@ -56,6 +56,7 @@ public final class RscProducer implements AutoCloseable {
      * @throws ConfigException for an invalid option
      * @throws RejectedException if the coordinator rejects the producer
      * @throws StartException if it is not ready after 10 s
+     * @throws IllegalStateException after {@link #close}
      */
     public void start() {
         Wire.await(connection.request("ready", Map.of()));
@@ -76,7 +77,7 @@ public final class RscProducer implements AutoCloseable {
     }
 
     /**
-     * Like {@link #publish(String, Object)}, but returns a future, which has any {@link RscException}. It blocks only
+     * Like {@link #publish(String, Object)}, but returns a future, which has any exception. It blocks only
      * while the producer connects, or while 16 MiB of its messages are pending.
      */
     public CompletableFuture<Published> publishAsync(String key, Object payload) {
@@ -108,6 +109,19 @@ public final class RscProducer implements AutoCloseable {
         }
     }
 
+    /**
+     * Asks whether Redis and a coordinator answer and accept the credentials, which can take several seconds. Unlike
+     * {@link #readiness}, it does not look for the stream.
+     */
+    public Readiness serverReadiness() {
+        try {
+            connection.probe();
+            return new Readiness(true, null);
+        } catch (RscException | IllegalStateException error) {
+            return new Readiness(false, error.getMessage());
+        }
+    }
+
     /** Rejects new messages, and waits for the pending ones. */
     @Override
     public void close() {
@@ -116,10 +130,25 @@ public final class RscProducer implements AutoCloseable {
 
     private static <T> CompletableFuture<T> async(Supplier<CompletableFuture<T>> call) {
         try {
-            return call.get().whenCompleteAsync((result, error) -> {}, CALLBACKS);
+            return call.get().whenCompleteAsync((result, error) -> {}, callbacksOfCaller());
         } catch (RscException error) {
             return CompletableFuture.failedFuture(error);
         }
+    }
+
+    /** The pool's threads have the system's class loader, which cannot see the classes in a fat jar. */
+    private static Executor callbacksOfCaller() {
+        var classLoader = Thread.currentThread().getContextClassLoader();
+        return stages -> CALLBACKS.execute(() -> {
+            var thread = Thread.currentThread();
+            var usual = thread.getContextClassLoader();
+            thread.setContextClassLoader(classLoader);
+            try {
+                stages.run();
+            } finally {
+                thread.setContextClassLoader(usual);
+            }
+        });
     }
 
     private CompletableFuture<List<BatchPublishException.Result>> send(List<OutgoingMessage> messages) {
@@ -151,6 +180,9 @@ public final class RscProducer implements AutoCloseable {
                 window.release(permits);
                 return error == null ? resultsOf(reply) : failAll(encoded.size(), error.getCause());
             });
+        } catch (RscException | IllegalStateException notConnected) {
+            window.release(permits);
+            throw new PublishException(notConnected);
         } catch (RuntimeException | Error notSent) {
             window.release(permits);
             throw notSent;
@@ -160,7 +192,9 @@ public final class RscProducer implements AutoCloseable {
     private Map<String, byte[]> fieldsOf(OutgoingMessage message) {
         var fields = new LinkedHashMap<String, byte[]>();
         try {
-            if (message.payload != null) {
+            if (message.payload instanceof byte[] bytes) {
+                fields.put("data", bytes);
+            } else if (message.payload != null) {
                 fields.put("data", codec.encode(message.payload));
             }
         } catch (IOException | RuntimeException error) {

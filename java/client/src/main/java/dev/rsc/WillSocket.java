@@ -27,7 +27,8 @@ final class WillSocket implements AutoCloseable {
     static Optional<WillSocket> listen() {
         WillSocket socket = null;
         try {
-            socket = new WillSocket(PrivateDirectory.create(), ServerSocketChannel.open(StandardProtocolFamily.UNIX));
+            var directory = PrivateDirectory.create(/* isForProgram= */ false);
+            socket = new WillSocket(directory, ServerSocketChannel.open(StandardProtocolFamily.UNIX));
             socket.listener.bind(UnixDomainSocketAddress.of(socket.path())).configureBlocking(false);
             return Optional.of(socket);
         } catch (IOException error) {

@@ -1,5 +1,7 @@
 package dev.rsc;
 
+import static java.nio.charset.StandardCharsets.UTF_8;
+import static org.junit.jupiter.api.Assertions.assertArrayEquals;
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertFalse;
 import static org.junit.jupiter.api.Assertions.assertInstanceOf;
@@ -7,6 +9,7 @@ import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import java.io.IOException;
+import java.io.UncheckedIOException;
 import java.nio.file.Files;
 import java.nio.file.Path;
 import java.nio.file.attribute.PosixFilePermissions;
@@ -25,6 +28,7 @@ import java.util.concurrent.atomic.AtomicInteger;
 import java.util.concurrent.locks.LockSupport;
 import java.util.function.Predicate;
 import java.util.stream.IntStream;
+import java.util.stream.Stream;
 import org.junit.jupiter.api.AfterAll;
 import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.BeforeAll;
@@ -46,6 +50,12 @@ class ClientTest {
     private RscProducer producer;
 
     record Order(int amount) {}
+
+    record Retired(String name) {
+        Retired {
+            throw new PermanentException("this type is retired", new IOException(name));
+        }
+    }
 
     @BeforeAll
     static void startServers() {
@@ -156,6 +166,74 @@ class ClientTest {
     }
 
     @Test
+    void permanentFailureOfDecodingIsADeadLetter() throws InterruptedException {
+        var json = "{\"name\": \"secret\"}".getBytes(UTF_8);
+        producer.publish("a", json);
+        try (var consumer = consumer().maxDeliveries(2).start(Retired.class, Message::payload)) {
+            deployment.waitUntilConsumed(stream, "g", DEADLINE);
+        }
+        var letter = deployment.deadLetters(stream, "g", byte[].class, new JsonCodec()).get(0);
+        assertArrayEquals(json, letter.payload());
+        assertEquals(1, letter.deliveryCount());
+        var error = letter.lastError().orElseThrow();
+        assertTrue(error.endsWith("this type is retired") && !error.contains("secret"), error);
+    }
+
+    @Test
+    void publishesToAMissingStreamShareAnAttemptAndAChild() throws InterruptedException {
+        producer = deployment.connect(RscProducer.builder("missing")).build();
+        var reasons = new LinkedBlockingQueue<Throwable>();
+        Runnable publish = () -> producer.publishAsync("a", new Order(1))
+                .whenComplete((published, error) -> reasons.add(assertInstanceOf(PublishException.class, error)));
+        assertInstanceOf(
+                RejectedException.class,
+                assertThrows(PublishException.class, () -> producer.publish("a", new Order(1))).getCause());
+        var first = child().orElseThrow();
+
+        // The first of these attempts lasts until all the others wait for it.
+        signal("STOP");
+        var threads = Stream.generate(() -> new Thread(publish)).limit(40).peek(Thread::start).toList();
+        while (!threads.stream().allMatch(ClientTest::waitsForConnection)) {
+            Thread.sleep(10);
+        }
+        signal("CONT");
+        for (var thread : threads) {
+            thread.join();
+        }
+        assertEquals(40, reasons.size());
+        assertEquals(1, reasons.stream().map(Throwable::getCause).distinct().count());
+        assertEquals(first, child().orElseThrow());
+
+        deployment.createStream("missing");
+        producer.publish("a", new Order(1));
+    }
+
+    private static boolean waitsForConnection(Thread thread) {
+        return thread.getState() == Thread.State.WAITING
+                && Stream.of(thread.getStackTrace()).anyMatch(frame -> frame.getMethodName().equals("open"));
+    }
+
+    private static void signal(String name) throws InterruptedException {
+        try {
+            new ProcessBuilder("sh", "-c", "kill -" + name + " " + child().orElseThrow().pid()).start().waitFor();
+        } catch (IOException error) {
+            throw new UncheckedIOException(error);
+        }
+    }
+
+    @Test
+    void stageOfAFutureHasTheCallersClassLoader() throws InterruptedException {
+        producer.start();
+        var application = new ClassLoader() {};
+        Thread.currentThread().setContextClassLoader(application);
+        signal("STOP");
+        producer.publishAsync("a", new Order(1))
+                .thenRun(() -> events.add(Thread.currentThread().getContextClassLoader().toString()));
+        signal("CONT");
+        assertEquals(application.toString(), events.take());
+    }
+
+    @Test
     void keyWaitsForItsHandlerAfterTheChildHasDied() throws InterruptedException {
         checkKeyWaitsAfter(consumer(), () -> child().orElseThrow().destroyForcibly());
     }
@@ -231,22 +309,20 @@ class ClientTest {
     }
 
     @Test
-    void directoryThatOthersCanReplaceIsNotUsed(@TempDir Path directory) throws IOException {
-        Files.setPosixFilePermissions(directory, PosixFilePermissions.fromString("rwxrwx---"));
-        var usual = System.setProperty("java.io.tmpdir", directory.toString());
-        try (var other = PrivateDirectory.create()) {
-            assertFalse(other.resolve("rsc").startsWith(directory));
-            var permissions = Files.getPosixFilePermissions(other.resolve("."));
-            assertEquals("rwx------", PosixFilePermissions.toString(permissions));
-        } finally {
-            System.setProperty("java.io.tmpdir", usual);
+    void directoryThatOthersCanReplaceIsTheLastChoice(@TempDir Path shared, @TempDir Path own) throws IOException {
+        Files.setPosixFilePermissions(shared, PosixFilePermissions.fromString("rwxrwx---"));
+        try (var preferred = PrivateDirectory.createInOneOf(List.of(shared.toString(), own.toString()), true);
+                var last = PrivateDirectory.createInOneOf(List.of("/missing", shared.toString()), true)) {
+            assertTrue(preferred.resolve("rsc").startsWith(own.toRealPath()));
+            assertTrue(last.resolve("rsc").startsWith(shared.toRealPath()));
+            assertEquals("rwx------", PosixFilePermissions.toString(Files.getPosixFilePermissions(last.resolve("."))));
         }
     }
 
     @Test
-    void childThatHangsIsEnded() throws IOException, InterruptedException {
+    void childThatHangsIsEnded() throws InterruptedException {
         producer.start();
-        new ProcessBuilder("sh", "-c", "kill -STOP " + child().orElseThrow().pid()).start().waitFor();
+        signal("STOP");
         assertTrue(assertThrows(PublishException.class, () -> producer.publish("a", new Order(1))).mayBePublished());
         producer.publish("a", new Order(2));
     }

@@ -59,6 +59,10 @@ final class ConformanceWorker {
         if (error == null) {
             return null;
         }
+        // In Java, a publish wraps the reason why its producer has not started.
+        if (error instanceof PublishException && error.getCause() instanceof RscException reason) {
+            return classOf(reason);
+        }
         return error.getClass().getSimpleName().replace("RedisFull", "OutOfMemory").replace("Exception", "Error");
     }
 

@@ -4,10 +4,13 @@ import dev.rsc.Codec;
 import dev.rsc.DecodeException;
 import dev.rsc.JsonCodec;
 import java.lang.reflect.Type;
+import java.util.Objects;
 import java.util.Optional;
 import org.springframework.context.ApplicationContext;
 import tools.jackson.core.JacksonException;
 import tools.jackson.databind.ObjectMapper;
+import tools.jackson.databind.exc.InvalidDefinitionException;
+import tools.jackson.databind.exc.MismatchedInputException;
 
 /** Like {@link JsonCodec}, with the Jackson of Boot 4. */
 public record Jackson3Codec(ObjectMapper mapper) implements Codec {
@@ -28,7 +31,27 @@ public record Jackson3Codec(ObjectMapper mapper) implements Codec {
             return mapper.readValue(data, mapper.constructType(type));
         } catch (JacksonException error) {
             var place = error.getPath().isEmpty() ? "the top level" : error.getPathReference();
-            throw new DecodeException(error.getClass().getSimpleName() + " at " + place);
+            throw new DecodeException(error.getClass().getSimpleName() + " at " + place + detailOf(error), error);
         }
+    }
+
+    /** Returns Jackson's text if it cannot quote the payload, because an empty object gets the same. */
+    private String detailOf(JacksonException error) {
+        Type failed = null;
+        if (error instanceof InvalidDefinitionException invalid) {
+            failed = invalid.getType();
+        } else if (error instanceof MismatchedInputException mismatched) {
+            failed = mismatched.getTargetType();
+        }
+        try {
+            if (failed != null) {
+                mapper.readValue("{}", mapper.constructType(failed));
+            }
+        } catch (JacksonException ofEmpty) {
+            if (Objects.equals(ofEmpty.getOriginalMessage(), error.getOriginalMessage())) {
+                return ": " + ofEmpty.getOriginalMessage();
+            }
+        }
+        return "";
     }
 }

@@ -1,6 +1,7 @@
 package dev.rsc.spring;
 
 import dev.rsc.BatchHandler;
+import dev.rsc.Message;
 import dev.rsc.OutgoingMessage;
 import dev.rsc.TraceContext;
 import io.micrometer.observation.Observation;
@@ -9,8 +10,11 @@ import io.micrometer.observation.transport.Kind;
 import io.micrometer.observation.transport.ReceiverContext;
 import io.micrometer.observation.transport.SenderContext;
 import java.util.HashMap;
+import java.util.List;
 import java.util.Map;
 import java.util.Optional;
+import java.util.concurrent.atomic.AtomicReference;
+import org.slf4j.MDC;
 
 /** The timers and spans of calls and publishes, with OpenTelemetry's names for messaging. */
 final class Observations {
@@ -54,9 +58,29 @@ final class Observations {
             context.setCarrier(listener.takesList ? Optional.empty() : messages.get(0).traceContext());
             var observation = Observation.createNotStarted("rsc.listener", () -> context, registry);
             describe(observation, "process", listener.stream)
-                    .lowCardinalityKeyValue("messaging.consumer.group.name", listener.group)
-                    .observeChecked(() -> listener.invoke(messages));
+                    .lowCardinalityKeyValue("messaging.consumer.group.name", listener.group);
+            invoke(listener, messages, observation);
         };
+    }
+
+    /** The client logs a failure with the MDC that the call leaves behind, but the span's end clears its trace ID. */
+    private static void invoke(Listener listener, List<Message<Object>> messages, Observation observation)
+            throws Exception {
+        var contextInSpan = new AtomicReference<Map<String, String>>();
+        try {
+            observation.observeChecked(() -> {
+                try {
+                    listener.invoke(messages);
+                } catch (Exception | Error error) {
+                    contextInSpan.set(MDC.getCopyOfContextMap());
+                    throw error;
+                }
+            });
+        } finally {
+            if (contextInSpan.get() != null) {
+                MDC.setContextMap(contextInSpan.get());
+            }
+        }
     }
 
     private static Observation describe(Observation observation, String operation, String stream) {

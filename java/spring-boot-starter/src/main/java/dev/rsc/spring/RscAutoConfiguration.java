@@ -10,6 +10,7 @@ import java.util.Optional;
 import org.springframework.beans.factory.ObjectProvider;
 import org.springframework.boot.autoconfigure.AutoConfiguration;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnClass;
+import org.springframework.boot.autoconfigure.condition.ConditionalOnExpression;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnMissingBean;
 import org.springframework.boot.context.properties.EnableConfigurationProperties;
 import org.springframework.boot.context.properties.bind.Bindable;
@@ -25,6 +26,10 @@ import org.springframework.util.ClassUtils;
 @AutoConfiguration
 @EnableConfigurationProperties({RscProperties.class, ConsumerProperties.class})
 public class RscAutoConfiguration {
+    /** Boot's own condition for this is in a different package in each version. */
+    private static final String IS_HEALTH_ENABLED =
+            "${management.health.rsc.enabled:${management.health.defaults.enabled:true}}";
+
     @Bean
     @ConditionalOnMissingBean
     Codec rscCodec(ApplicationContext context) {
@@ -74,6 +79,11 @@ public class RscAutoConfiguration {
         return new RscListenerRegistry(context, clients);
     }
 
+    @Bean
+    HealthCheck rscHealthCheck(RscListenerRegistry listeners, Clients clients) {
+        return new HealthCheck(listeners, clients);
+    }
+
     @Configuration(proxyBeanMethods = false)
     @ConditionalOnClass(MeterRegistry.class)
     static class Metrics {
@@ -85,12 +95,13 @@ public class RscAutoConfiguration {
 
     @Configuration(proxyBeanMethods = false)
     @ConditionalOnClass(org.springframework.boot.actuate.health.HealthIndicator.class)
+    @ConditionalOnExpression(IS_HEALTH_ENABLED)
     static class HealthOfBoot3 {
         @Bean
         @ConditionalOnMissingBean(name = "rscHealthIndicator")
-        org.springframework.boot.actuate.health.HealthIndicator rscHealthIndicator(RscListenerRegistry listeners) {
+        org.springframework.boot.actuate.health.HealthIndicator rscHealthIndicator(HealthCheck check) {
             return () -> {
-                var problems = listeners.problems();
+                var problems = check.problems();
                 var health = org.springframework.boot.actuate.health.Health.status(problems.isEmpty() ? "UP" : "DOWN");
                 return health.withDetails(problems).build();
             };
@@ -99,12 +110,13 @@ public class RscAutoConfiguration {
 
     @Configuration(proxyBeanMethods = false)
     @ConditionalOnClass(org.springframework.boot.health.contributor.HealthIndicator.class)
+    @ConditionalOnExpression(IS_HEALTH_ENABLED)
     static class HealthOfBoot4 {
         @Bean
         @ConditionalOnMissingBean(name = "rscHealthIndicator")
-        org.springframework.boot.health.contributor.HealthIndicator rscHealthIndicator(RscListenerRegistry listeners) {
+        org.springframework.boot.health.contributor.HealthIndicator rscHealthIndicator(HealthCheck check) {
             return () -> {
-                var problems = listeners.problems();
+                var problems = check.problems();
                 var health =
                         org.springframework.boot.health.contributor.Health.status(problems.isEmpty() ? "UP" : "DOWN");
                 return health.withDetails(problems).build();

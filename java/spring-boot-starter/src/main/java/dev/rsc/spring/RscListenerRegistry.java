@@ -48,6 +48,7 @@ public final class RscListenerRegistry implements SmartInitializingSingleton, Sm
     private final List<Listener> listeners = new ArrayList<>();
     private final List<ListenerContainer> containers = new CopyOnWriteArrayList<>();
     private volatile boolean isRunning;
+    private volatile boolean hasRun;
 
     RscListenerRegistry(ConfigurableApplicationContext context, Clients clients) {
         this.context = context;
@@ -123,6 +124,7 @@ public final class RscListenerRegistry implements SmartInitializingSingleton, Sm
                 containers.add(new ListenerContainer(listener, () -> startConsumer(listener, handler)));
             }
             isRunning = true;
+            hasRun = true;
         } catch (RuntimeException error) {
             var failed = listeners.get(containers.size());
             stop();
@@ -197,9 +199,19 @@ public final class RscListenerRegistry implements SmartInitializingSingleton, Sm
         return clients.properties().autoStartup();
     }
 
-    /** Returns why each running listener that is not ready is so, by {@code stream/group}. */
+    boolean hasListeners() {
+        return !listeners.isEmpty();
+    }
+
+    /**
+     * Returns why each listener that is not ready is so, by {@code stream/group}. With {@code rsc.auto-startup=false},
+     * it is empty until the first start.
+     */
     public Map<String, String> problems() {
         var problems = new TreeMap<String, String>();
+        if (!isRunning && (hasRun || isAutoStartup())) {
+            listeners.forEach(listener -> problems.put(listener.toString(), "the listener is not running"));
+        }
         for (var container : containers) {
             var readiness = container.readiness();
             if (!readiness.isReady()) {

@@ -1,8 +1,9 @@
 package dev.rsc.spring;
 
+import dev.rsc.ConfigException;
 import dev.rsc.OutgoingMessage;
+import dev.rsc.PublishException;
 import dev.rsc.Published;
-import dev.rsc.RscException;
 import dev.rsc.RscGroup;
 import dev.rsc.RscProducer;
 import java.util.List;
@@ -12,7 +13,7 @@ import java.util.concurrent.ConcurrentHashMap;
 import java.util.function.Function;
 
 /**
- * Publishes to any stream, and gives access to the keys of a group. See {@link RscProducer} for the exceptions.
+ * Publishes to any stream, and gives access to the keys of a group. A failed publish is a {@link PublishException}.
  *
  * <p>A publish joins no transaction: the message is stored even if the surrounding transaction rolls back.
  */
@@ -75,7 +76,7 @@ public class RscTemplate implements AutoCloseable {
     private CompletableFuture<Published> send(String stream, String key, Object payload, Observations.Publish publish) {
         try {
             return producer(stream).publishAsync(publish.traced(OutgoingMessage.of(key, payload)));
-        } catch (RscException error) {
+        } catch (PublishException error) {
             return CompletableFuture.failedFuture(error);
         }
     }
@@ -93,12 +94,12 @@ public class RscTemplate implements AutoCloseable {
     }
 
     private RscProducer producer(String stream) {
-        checkOpen();
-        return producers.computeIfAbsent(stream, name -> {
-            var builder = clients.configure(RscProducer.builder(name));
-            clients.properties().producer().applyTo(builder);
-            return builder.build();
-        });
+        try {
+            checkOpen();
+            return producers.computeIfAbsent(stream, clients::producer);
+        } catch (ConfigException | IllegalStateException error) {
+            throw new PublishException(error);
+        }
     }
 
     private void checkOpen() {
