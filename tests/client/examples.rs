@@ -163,14 +163,26 @@ async fn fencing_rejects_only_the_former_owners_write() {
 /// `make release-test` builds, tests and runs the project.
 #[test]
 fn java_guide_shows_the_code_of_its_project() {
-    let guide = include_str!("../../docs/guides/java.md");
-    let blocks = guide.split("```java\n").skip(1).map(|rest| rest.split_once("```").unwrap().0);
-    let files = [
-        include_str!("../../examples/java/src/main/java/billing/Billing.java"),
-        include_str!("../../examples/java/src/test/java/billing/BillingTest.java"),
-    ];
-    assert_eq!(Vec::from_iter(blocks), files.map(|file| &file[file.find("@SpringBoot").unwrap()..]));
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let read = |path: &str| fs::read_to_string(root.join(path)).unwrap();
+    let blocks = |page: &str, language: &str| -> Vec<String> {
+        let text = read(page);
+        let fence = format!("```{language}\n");
+        text.split(&fence).skip(1).map(|rest| rest.split_once("```").unwrap().0.to_owned()).collect()
+    };
 
-    let properties = include_str!("../../examples/java/src/main/resources/application.properties");
-    assert!(include_str!("../../docs/production.md").contains(&format!("```properties\n{properties}```")));
+    let shown =
+        ["main/java/billing/OrderEvent", "main/java/billing/Invoices", "test/java/billing/BillingTest"];
+    let files = shown.map(|name| read(&format!("examples/java/src/{name}.java")));
+    assert_eq!(
+        blocks("docs/guides/java.md", "java"),
+        files.map(|file| file.replace("package billing;\n\n", ""))
+    );
+
+    let properties = read("examples/java/src/main/resources/application.properties");
+    for page in ["docs/guides/java.md", "docs/production.md"] {
+        let excerpts = blocks(page, "properties");
+        assert!(!excerpts.is_empty(), "{page}");
+        assert!(excerpts.iter().all(|excerpt| properties.contains(excerpt)), "{page}");
+    }
 }

@@ -1,9 +1,8 @@
 package billing;
 
 import static org.assertj.core.api.Assertions.assertThat;
+import static org.awaitility.Awaitility.await;
 
-import billing.Billing.Order;
-import dev.rsc.spring.RscTemplate;
 import dev.rsc.spring.RscTest;
 import dev.rsc.spring.RscTestServers;
 import org.junit.jupiter.api.Test;
@@ -13,15 +12,18 @@ import org.springframework.boot.test.context.SpringBootTest;
 @SpringBootTest
 @RscTest
 class BillingTest {
-    @Autowired RscTemplate rsc;
+    @Autowired Orders orders;
     @Autowired RscTestServers servers;
-    @Autowired Billing billing;
 
     @Test
-    void billsAnOrderOnce() throws InterruptedException {
+    void cancellationVoidsTheInvoice() throws InterruptedException {
         servers.repeatDeliveries(true); // as after a crash
-        rsc.publish("order-events", "customer-8", new Order("order-2", 30));
-        servers.waitUntilConsumed("order-events", "billing");
-        assertThat(billing.invoices).containsEntry("order-2", 30);
+        orders.place(new Orders.NewOrder("order-1", 1200));
+        orders.cancel("order-1");
+
+        var voided = new Orders.Invoice(1200, "void");
+        await().until(() -> voided.equals(orders.invoice("order-1").getBody()));
+        servers.waitUntilConsumed("order-events", "billing"); // fails if a repeat has failed
+        assertThat(orders.invoice("order-1").getBody()).isEqualTo(voided);
     }
 }
