@@ -22,9 +22,11 @@ class Invoices {
             return;
         }
         if (event instanceof OrderEvent.Placed order) {
-            database.update("insert into invoices values (?, ?, 'open')", order.orderId(), order.cents());
+            var open = "insert into invoices values (?, ?, 'open')";
+            database.update(open, order.orderId(), order.cents());
         } else if (event instanceof OrderEvent.Cancelled order) {
-            database.update("update invoices set status = 'void' where order_id = ?", order.orderId());
+            var cancel = "update invoices set status = 'void' where order_id = ?";
+            database.update(cancel, order.orderId());
         } else {
             throw new IllegalArgumentException("unknown event " + event.getClass());
         }

@@ -28,6 +28,7 @@ import java.util.concurrent.LinkedBlockingQueue;
 import java.util.concurrent.locks.LockSupport;
 import java.util.stream.IntStream;
 import javax.sql.DataSource;
+import org.aopalliance.intercept.MethodInterceptor;
 import org.junit.jupiter.api.BeforeEach;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.Timeout;
@@ -44,6 +45,7 @@ import org.springframework.boot.test.system.OutputCaptureExtension;
 import org.springframework.context.ApplicationContext;
 import org.springframework.context.annotation.Bean;
 import org.springframework.context.annotation.Import;
+import org.springframework.core.ResolvableType;
 import org.springframework.jdbc.core.JdbcTemplate;
 import org.springframework.jdbc.datasource.DriverManagerDataSource;
 import org.springframework.jdbc.support.JdbcTransactionManager;
@@ -119,6 +121,12 @@ class ApplicationTest {
         @Bean
         Object proxied(Journal journal, PlatformTransactionManager manager) {
             var factory = new ProxyFactory(new Proxied(journal));
+            factory.addAdvice((MethodInterceptor) call -> {
+                if (call.getMethod().getName().equals("bookLate")) {
+                    Bookings.awaitCancellation((Message<?>) call.getArguments()[0]);
+                }
+                return call.proceed();
+            });
             factory.addAdvice(new TransactionInterceptor(
                     (TransactionManager) manager, new AnnotationTransactionAttributeSource()));
             return factory.getProxy();
@@ -238,10 +246,20 @@ class ApplicationTest {
             journal.write("undeclared proxy", () -> {});
             throwUndeclared(new IOException());
         }
+
+        /** An aspect delays its transaction until the call is cancelled. */
+        @Override
+        @RscListener(stream = "slow", group = "late", handlerTimeout = "2s", maxDeliveries = "1")
+        @Transactional
+        public void bookLate(Message<String> message) {
+            journal.write("slow aspect", () -> {});
+        }
     }
 
     interface Booking {
         void book(String kind);
+
+        void bookLate(Message<String> message);
     }
 
     /** As Kotlin and Lombok do. */
@@ -327,8 +345,9 @@ class ApplicationTest {
     @Test
     void cancelledCallCommitsOnlyItsLaterTransactions() throws InterruptedException {
         rsc.publish("slow", "a", "order");
-        servers.waitUntilConsumed("slow", "own", DEADLINE);
-        servers.waitUntilConsumed("slow", "service", DEADLINE);
+        for (var group : List.of("own", "service", "late")) {
+            servers.waitUntilConsumed("slow", group, DEADLINE);
+        }
         assertThat(context.getBean(Journal.class).linesOf("slow")).containsExactly("slow cleanup");
     }
 
@@ -364,6 +383,9 @@ class ApplicationTest {
         assertThatThrownBy(() -> codec.decode("{\"one\": \"secret\"}".getBytes(UTF_8), Unconstructible.class))
                 .hasMessageContaining("no Creators, like default constructor, exist");
         assertThatThrownBy(() -> codec.decode("\"secret\"".getBytes(UTF_8), Unconstructible.class))
+                .hasMessageNotContaining("secret");
+        var amounts = ResolvableType.forClassWithGenerics(Map.class, String.class, Integer.class).getType();
+        assertThatThrownBy(() -> codec.decode("{\"secret\": []}".getBytes(UTF_8), amounts))
                 .hasMessageNotContaining("secret");
     }
 

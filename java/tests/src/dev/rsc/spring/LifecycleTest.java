@@ -2,7 +2,9 @@ package dev.rsc.spring;
 
 import static org.assertj.core.api.Assertions.assertThat;
 import static org.awaitility.Awaitility.await;
+import static org.junit.jupiter.api.Assumptions.assumeTrue;
 
+import com.fasterxml.jackson.databind.ObjectMapper;
 import jakarta.validation.Valid;
 import java.io.IOException;
 import java.time.Duration;
@@ -22,6 +24,7 @@ import org.springframework.boot.test.system.CapturedOutput;
 import org.springframework.boot.test.system.OutputCaptureExtension;
 import org.springframework.scheduling.annotation.Async;
 import org.springframework.transaction.interceptor.MatchAlwaysTransactionAttributeSource;
+import org.springframework.util.ClassUtils;
 
 @Timeout(120)
 @ExtendWith(OutputCaptureExtension.class)
@@ -117,6 +120,15 @@ class LifecycleTest {
     void jacksonSettingsWithoutAMapperAreRefused() {
         withoutServers.withPropertyValues("spring.jackson.property-naming-strategy=SNAKE_CASE").run(context -> {
             assertThat(context).getFailure().hasMessageContaining("spring.jackson.* cannot apply");
+        });
+    }
+
+    @Test
+    void mappersOfBothJacksonsAreRefused() throws ClassNotFoundException {
+        var name = "tools.jackson.databind.ObjectMapper";
+        assumeTrue(ClassUtils.isPresent(name, null), "only Boot 4 has Jackson 3");
+        withoutServers.withBean("new", Class.forName(name)).withBean("old", ObjectMapper.class).run(context -> {
+            assertThat(context).getFailure().hasMessageContaining("with a Codec bean");
         });
     }
 

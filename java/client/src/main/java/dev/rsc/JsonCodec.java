@@ -11,7 +11,9 @@ import com.fasterxml.jackson.databind.json.JsonMapper;
 import com.fasterxml.jackson.datatype.jsr310.JavaTimeModule;
 import java.io.IOException;
 import java.lang.reflect.Type;
+import java.util.Map;
 import java.util.Objects;
+import java.util.stream.Collectors;
 
 /** Stores payloads as JSON, which the clients of the other languages read and write too. It is the default. */
 public final class JsonCodec implements Codec {
@@ -43,9 +45,16 @@ public final class JsonCodec implements Codec {
         try {
             return mapper.readValue(data, mapper.constructType(type));
         } catch (JsonMappingException error) {
-            var place = error.getPath().isEmpty() ? "the top level" : error.getPathReference();
+            var place = error.getPath().isEmpty() ? "the top level" : pathOf(error);
             throw new DecodeException(error.getClass().getSimpleName() + " at " + place + detailOf(error), error);
         }
+    }
+
+    /** A map's keys are part of the payload. */
+    private static String pathOf(JsonMappingException error) {
+        return error.getPath().stream()
+                .map(step -> step.getFrom() instanceof Map ? "a map's value" : step.getDescription())
+                .collect(Collectors.joining("->"));
     }
 
     /** Jackson's text can quote the payload. It cannot if an empty object gets the same, as for a faulty class. */

@@ -4,8 +4,10 @@ import dev.rsc.Codec;
 import dev.rsc.DecodeException;
 import dev.rsc.JsonCodec;
 import java.lang.reflect.Type;
+import java.util.Map;
 import java.util.Objects;
 import java.util.Optional;
+import java.util.stream.Collectors;
 import org.springframework.context.ApplicationContext;
 import tools.jackson.core.JacksonException;
 import tools.jackson.databind.ObjectMapper;
@@ -30,9 +32,16 @@ public record Jackson3Codec(ObjectMapper mapper) implements Codec {
         try {
             return mapper.readValue(data, mapper.constructType(type));
         } catch (JacksonException error) {
-            var place = error.getPath().isEmpty() ? "the top level" : error.getPathReference();
+            var place = error.getPath().isEmpty() ? "the top level" : pathOf(error);
             throw new DecodeException(error.getClass().getSimpleName() + " at " + place + detailOf(error), error);
         }
+    }
+
+    /** A map's keys are part of the payload. */
+    private static String pathOf(JacksonException error) {
+        return error.getPath().stream()
+                .map(step -> step.from() instanceof Map ? "a map's value" : step.getDescription())
+                .collect(Collectors.joining("->"));
     }
 
     /** Returns Jackson's text if it cannot quote the payload, because an empty object gets the same. */

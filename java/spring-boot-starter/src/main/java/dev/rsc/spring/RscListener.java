@@ -14,6 +14,9 @@ import java.util.List;
  * <p>The method returns {@code void}, and takes the payload, a {@link Message}, or a {@link List} of either. Returning
  * acknowledges the message, and an exception causes a retry. Every attribute can have placeholders. One that is left
  * out has the value of the property {@code rsc.consumer.*} with its name.
+ *
+ * <p>A payload with {@code Valid} or {@code Validated} is validated as part of its decoding. The startup fails if two
+ * listeners have the same stream and group.
  */
 @Documented
 @Target(ElementType.METHOD)
