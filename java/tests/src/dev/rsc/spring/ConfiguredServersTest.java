@@ -44,9 +44,17 @@ class ConfiguredServersTest {
                 "RSC_REDIS_URL=rediss://:a,b@a,rediss://b", "RSC_REDIS_MODE=sentinel", "RSC_REDIS_SENTINEL_MASTER=main",
                 "RSC_REDIS_USERNAME=user", "RSC_REDIS_PASSWORD_FILE=file", "RSC_REDIS_CA_FILE=ca", "RSC_TOKEN=");
         assertThat(options).isEqualTo("{coordinator=[https://a,https://b], coordinatorCaFile=ca, "
-                + "credentials.password=${x}, credentials.username=app, redis.caFile=ca, redis.mode=sentinel, "
-                + "redis.passwordFile=file, redis.sentinelMaster=main, redis.urls=[rediss://:a,b@a,rediss://b], "
-                + "redis.username=user}");
+                + "credentials={login={password=${x}, username=app}}, redis={caFile=ca, mode=sentinel, "
+                + "passwordFile=file, sentinelMaster=main, urls=[rediss://:a,b@a,rediss://b], username=user}}");
+    }
+
+    @Test
+    void everyRedisOptionHasAProperty() {
+        var options = optionsFor(
+                "rsc.redis.url=rediss://a", "rsc.redis.database=2", "rsc.redis.server-name=b",
+                "rsc.redis.node-mappings=a:1=b:2", "rsc.redis.connect-timeout=3s");
+        assertThat(options).isEqualTo("{redis={connectTimeout=3000ms, database=2, nodeMappings={a:1=b:2}, "
+                + "serverName=b, urls=[rediss://a]}}");
     }
 
     @Test
@@ -54,13 +62,13 @@ class ConfiguredServersTest {
         assertThat(optionsFor("rsc.coordinator=http://file", "RSC_TOKEN=secret"))
                 .isEqualTo("{coordinator=[http://file]}");
         assertThat(optionsFor("rsc.redis.url=redis://file", "RSC_REDIS_PASSWORD=secret"))
-                .isEqualTo("{redis.urls=redis://file}");
+                .isEqualTo("{redis={urls=[redis://file]}}");
         assertThat(optionsFor("spring.data.redis.host=boot", "RSC_REDIS_PASSWORD=secret")).doesNotContain("secret");
         assertThat(optionsFor(
                 "rsc.redis.url=redis://file", "rsc.redis.password=secret", "RSC_REDIS_URL=redis://variable"))
-                .isEqualTo("{redis.urls=redis://variable}");
+                .isEqualTo("{redis={urls=[redis://variable]}}");
         assertThat(optionsFor("rsc.redis.url=redis://file", "rsc.redis.password=${SECRET}", "SECRET=chosen"))
-                .isEqualTo("{redis.password=chosen, redis.urls=redis://file}");
+                .isEqualTo("{redis={password=chosen, urls=[redis://file]}}");
         assertThat(optionsFor("RSC_REDIS_URL=redis://variable", "RSC_REDIS__PASSWORD=secret")).doesNotContain("secret");
         assertThatThrownBy(() -> optionsFor("rsc.redis.url=redis://file", "rsc.redis.pasword=secret"))
                 .hasMessage("unknown properties: rsc.redis.pasword")
@@ -74,19 +82,19 @@ class ConfiguredServersTest {
         assertThat(optionsFor()).isEqualTo("{}");
         assertThat(optionsFor(
                 "SPRING_DATA_REDIS_HOST=::1", "spring.data.redis.database=2", "spring.data.redis.password=pw"))
-                .isEqualTo("{redis.password=pw, redis.urls=redis://[::1]:6379/2}");
+                .isEqualTo("{redis={password=pw, urls=[redis://[::1]:6379/2]}}");
         assertThat(optionsFor(
                 "spring.data.redis.url=redis://p%40@boot:1", "spring.data.redis.ssl.enabled=true",
                 "rsc.redis.ca-file=ca"))
-                .isEqualTo("{redis.caFile=ca, redis.password=p@, redis.urls=rediss://boot:1}");
+                .isEqualTo("{redis={caFile=ca, password=p@, urls=[rediss://boot:1]}}");
         assertThat(optionsFor("spring.data.redis.cluster.nodes=a:1,b:2"))
-                .isEqualTo("{redis.mode=cluster, redis.urls=[redis://a:1, redis://b:2]}");
+                .isEqualTo("{redis={mode=cluster, urls=[redis://a:1, redis://b:2]}}");
         var sentinel = "spring.data.redis.sentinel.";
         assertThat(optionsFor(sentinel + "master=main", sentinel + "nodes=a:1", sentinel + "password=p@"))
-                .isEqualTo("{redis.mode=sentinel, redis.sentinelMaster=main, redis.urls=[redis://:p%40@a:1/0]}");
+                .isEqualTo("{redis={mode=sentinel, sentinelMaster=main, urls=[redis://:p%40@a:1/0]}}");
         assertThat(optionsFor(
                 "spring.data.redis.password=boot", "spring.data.redis.host=boot", "rsc.redis.url=redis://own"))
-                .isEqualTo("{redis.urls=redis://own}");
+                .isEqualTo("{redis={urls=[redis://own]}}");
     }
 
     @Test

@@ -91,7 +91,7 @@ final class ConfiguredServers implements Servers {
         if (used.hasSecret() || !used.mode().isEmpty() || (hasTls && ofBoot.isEmpty())) {
             throw new ConfigException("the properties rsc.redis.* require rsc.redis.url");
         }
-        return ofBoot.map(used::withTls);
+        return ofBoot.map(used::addTo);
     }
 
     /** A misspelled TLS setting must not be ignored. Boot's own report would print the value of a password. */
