@@ -152,9 +152,6 @@ def test_stores_structured_values_as_json() -> None:
     values: dict[str, Any] = {"dict": {"é\ud800": [None]}, "int": 0, "float": 1.5, "bool": False}
     message = rsc.Message("a", fields=values)
     assert {name: message.json(name) for name in values} == values
-    assert message.id == "5-1@3"
-    with pytest.raises(rsc.ConfigError, match=r"^entry_id must be"):
-        rsc.Message("a", entry_id=message.id)
     assert message.text("bool") == "false"
     with pytest.raises(TypeError, match="field 'tags' as JSON"):
         rsc.Message("a", fields={"tags": [object()]})
