@@ -10,7 +10,8 @@
 //! 4. A TLS setting is refused if every address of its server is plain.
 //! 5. An error names one setting, as the caller has spelled it.
 //!
-//! Nothing here reads a file or connects.
+//! Nothing here reads a file or connects. The coordinator's own configuration has further layers, and checks of
+//! its own.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -215,7 +216,7 @@ impl Connection {
         // A command line should not contain a password, so there it comes from a variable in any case.
         let Some(listed) = self.caller.variables.get(urls_variable)? else { return Ok(true) };
         let listed = split_urls(&listed);
-        Ok(split_lists(urls).iter().all(|url| listed.contains(url)))
+        Ok(split_lists(urls).iter().all(|url| listed.iter().any(|other| is_same_url(url, other))))
     }
 
     /// Returns whether a missing address is the default one (rule 3).
@@ -416,6 +417,15 @@ fn check_redis_tls(settings: &ConnectionSettings) -> Result<(), StartError> {
     Ok(())
 }
 
+/// Ignores differences of spelling, such as a final slash or the default port of HTTPS.
+fn is_same_url(one: &str, other: &str) -> bool {
+    let normalize = |text: &str| match Url::parse(text) {
+        Ok(url) => url.as_str().trim_end_matches('/').to_owned(),
+        Err(_) => text.to_owned(),
+    };
+    normalize(one) == normalize(other)
+}
+
 fn split_lists(lists: &[String]) -> Vec<String> {
     lists.iter().flat_map(|list| split_urls(list)).collect()
 }
@@ -449,6 +459,9 @@ mod tests {
             (NameStyle::Python, naming("c"), secrets, false),
             (NameStyle::Flags, json!({}), &all, true),
             (NameStyle::Flags, naming("b"), &all, true),
+            (NameStyle::Flags, naming("b/"), &all, true),
+            (NameStyle::Flags, json!({ "coordinator": ["https://B:443"] }), &all, true),
+            (NameStyle::Flags, naming("b:444"), &all, false),
             (NameStyle::Flags, naming("c"), &all, false),
             (NameStyle::Flags, naming("a,https://c,rediss://c"), &all, false),
             (NameStyle::Flags, naming("c"), secrets, true),

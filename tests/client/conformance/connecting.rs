@@ -20,6 +20,7 @@ async fn assert_refused(worker: &Worker, options: Value, setting: &str) {
     let (named, _problem) = error.split_once(": ").unwrap();
     let letters = |name: &str| name.to_lowercase().replace('_', "");
     assert!(letters(named).ends_with(&letters(setting)) && !named.contains(' '), "{setting}: {error}");
+    assert_eq!(named.starts_with("RSC_"), setting.starts_with("RSC_"), "{error}");
 }
 
 pub(super) async fn secrets_of_the_environment_go_only_to_its_addresses(language: Language) {

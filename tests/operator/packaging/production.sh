@@ -107,9 +107,9 @@ expect 'is the default' as operator rsc retention order-events
 
 set -a; . ~/rsc/app.env; set +a
 expect 'denied|403|FORBIDDEN' rsc create payment-events
-# The password is not sent to a URL that the environment file does not list.
-expect 'rsc login' rsc lag order-events billing --coordinator "https://localhost:$first_port/" \
-  --coordinator-ca-file "$RSC_COORDINATOR_CA_FILE"
+# The password is not sent to a URL that RSC_COORDINATOR does not list.
+expect 'rsc login' env RSC_COORDINATOR=https://elsewhere rsc lag order-events billing \
+  --coordinator "https://localhost:$first_port" --coordinator-ca-file "$RSC_COORDINATOR_CA_FILE"
 # A flag overrides RSC_USER.
 expect 'token .*rejected' rsc groups --token wrong
 

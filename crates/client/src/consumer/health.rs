@@ -118,8 +118,8 @@ pub struct ShardHealth {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct FailingMessage {
-    /// The message ID.
-    pub id: String,
+    /// The ID of its entry in the shard, as in [`Message::entry_id`](super::Message::entry_id).
+    pub entry_id: String,
     /// The number of attempts so far.
     pub deliveries: u64,
     /// The error of the last attempt.
@@ -169,7 +169,7 @@ impl fmt::Display for Health {
             }
             if let Some(last_error) = &shard.last_error {
                 lines.push(format!("{}: {last_error}", shard.stream_key));
-            } else if let Some(FailingMessage { id, deliveries, error }) = &shard.failing {
+            } else if let Some(FailingMessage { entry_id: id, deliveries, error }) = &shard.failing {
                 let times = pluralize(*deliveries, "time");
                 lines.push(format!("{}: message {id} has failed {times}: {error}", shard.stream_key));
             } else if shard.is_stalled {
@@ -242,7 +242,7 @@ fn shard(
     let oldest_failure = driver.inspect(|core| core.oldest_failure(session.id));
     let lasting_failure = oldest_failure.filter(|failed| failed.failing_for(now) >= stalled_after);
     let failing = lasting_failure.map(|failed| FailingMessage {
-        id: failed.id.to_string(),
+        entry_id: failed.id.to_string(),
         deliveries: failed.attempts,
         error: failed.error().to_owned(),
     });

@@ -55,6 +55,9 @@ class ConfiguredServersTest {
                 "rsc.redis.node-mappings=a:1=b:2", "rsc.redis.connect-timeout=3s");
         assertThat(options).isEqualTo("{redis={connectTimeout=3000ms, database=2, nodeMappings={a:1=b:2}, "
                 + "serverName=b, urls=[rediss://a]}}");
+        assertThat(optionsFor("RSC_REDIS_URL=redis://a", "rsc.redis.connect-timeout=3s"))
+                .isEqualTo("{redis={connectTimeout=3000ms, urls=[redis://a]}}");
+        assertThatThrownBy(() -> optionsFor("rsc.redis.database=2")).hasMessageContaining("require rsc.redis.url");
     }
 
     @Test

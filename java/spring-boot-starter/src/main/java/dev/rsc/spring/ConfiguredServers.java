@@ -10,6 +10,7 @@ import java.util.List;
 import java.util.Map;
 import java.util.Optional;
 import java.util.function.Predicate;
+import java.util.function.UnaryOperator;
 import java.util.stream.Collectors;
 import java.util.stream.IntStream;
 import java.util.stream.Stream;
@@ -83,15 +84,17 @@ final class ConfiguredServers implements Servers {
         if (other.url().isEmpty()) {
             checkLeftovers("rsc.redis.url", isLeft(other.tls(), used.tls()), other.hasSecret() && !used.hasSecret());
         }
+        // A source without an address has meant its tuning for whichever address is used.
+        UnaryOperator<RedisSettings> withOtherTuning = other.url().isEmpty() ? other::withTuning : settings -> settings;
         if (!used.url().isEmpty()) {
-            return Optional.of(used.toSettings());
+            return Optional.of(used.toSettings()).map(withOtherTuning).map(used::withTuning);
         }
         var ofBoot = Binder.get(environment).bindOrCreate("spring.data.redis", BootRedis.class).toSettings();
-        var hasTls = !String.join("", used.tls()).isEmpty();
-        if (used.hasSecret() || !used.mode().isEmpty() || (hasTls && ofBoot.isEmpty())) {
+        var needsAddress = !String.join("", used.tls()).isEmpty() || used.hasTuning() || other.hasTuning();
+        if (used.hasSecret() || !used.mode().isEmpty() || (needsAddress && ofBoot.isEmpty())) {
             throw new ConfigException("the properties rsc.redis.* require rsc.redis.url");
         }
-        return ofBoot.map(used::addTo);
+        return ofBoot.map(used::withTls).map(withOtherTuning).map(used::withTuning);
     }
 
     /** A misspelled TLS setting must not be ignored. Boot's own report would print the value of a password. */

@@ -59,13 +59,12 @@ record RedisProperties(
         settings = username.isEmpty() ? settings : settings.withUsername(username);
         settings = password.isEmpty() ? settings : settings.withPassword(password);
         settings = passwordFile.isEmpty() ? settings : settings.withPasswordFile(Path.of(passwordFile));
-        return addTo(settings);
+        return withTls(settings);
     }
 
-    /** Adds the settings that are neither an address nor a credential, and so can also apply to Boot's Redis. */
-    RedisSettings addTo(RedisSettings addresses) {
-        var settings = withTls(addresses);
-        settings = database == null ? settings : settings.withDatabase(database);
+    /** Adds the settings that protect nothing, and so can apply to an address from any source. */
+    RedisSettings withTuning(RedisSettings untuned) {
+        var settings = database == null ? untuned : untuned.withDatabase(database);
         settings = nodeMappings.isEmpty() ? settings : settings.withNodeMappings(parseNodeMappings());
         return connectTimeout == null ? settings : settings.withConnectTimeout(connectTimeout);
     }
@@ -83,7 +82,7 @@ record RedisProperties(
         return mappings;
     }
 
-    private RedisSettings withTls(RedisSettings plain) {
+    RedisSettings withTls(RedisSettings plain) {
         var settings = caFile.isEmpty() ? plain : plain.withCaFile(Path.of(caFile));
         if (certificateFile.isEmpty() != keyFile.isEmpty()) {
             throw new ConfigException("rsc.redis.certificate-file and rsc.redis.key-file require each other");
@@ -98,6 +97,10 @@ record RedisProperties(
     /** Returns the value of each TLS setting, which is empty if it is not set. */
     List<String> tls() {
         return List.of(caFile, certificateFile, keyFile, serverName, tlsInsecure ? "true" : "");
+    }
+
+    boolean hasTuning() {
+        return database != null || !nodeMappings.isEmpty() || connectTimeout != null;
     }
 
     boolean hasSecret() {
