@@ -9,6 +9,7 @@ import java.util.StringJoiner;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.TimeUnit;
 import java.util.stream.Stream;
+import org.slf4j.MDC;
 
 /** One call of a handler, from its line until its thread has left the handler. */
 final class Call implements Runnable {
@@ -97,6 +98,8 @@ final class Call implements Runnable {
             return outcomeOf(error);
         } finally {
             end();
+            // The thread's next call must not log with this one's trace ID.
+            MDC.clear();
         }
     }
 

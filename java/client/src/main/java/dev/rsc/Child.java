@@ -52,7 +52,7 @@ final class Child {
     private final long helloId = nextId();
     /** It is created in advance, because there may be no memory when it is needed. */
     private final ChildProcessException outOfMemory =
-            new ChildProcessException("the rsc child process was ended, because the JVM is out of memory", null);
+            ChildProcessException.ended("the rsc child process was ended, because the JVM is out of memory", null);
 
     private volatile int clients;
     private volatile ChildProcessException failure;
@@ -238,7 +238,7 @@ final class Child {
     private void watchForSilence() throws InterruptedException {
         while (!process.waitFor(1, TimeUnit.SECONDS)) {
             if (silentSeconds.incrementAndGet() > MAX_SILENT_SECONDS) {
-                fail(new ChildProcessException("the rsc child process was ended, because it did not answer", null));
+                fail(ChildProcessException.ended("the rsc child process was ended, because it did not answer", null));
             }
         }
     }
@@ -270,7 +270,7 @@ final class Child {
                 default -> throw new IOException("unknown line of type " + event.type());
             }
         }
-        fail(new ChildProcessException("the rsc child process ended with exit code " + process.waitFor(), null));
+        fail(ChildProcessException.ended("the rsc child process ended with exit code " + process.waitFor(), null));
     }
 
     private void complete(Wire.Event reply) throws IOException {
@@ -361,6 +361,6 @@ final class Child {
         if (cause instanceof OutOfMemoryError) {
             return outOfMemory;
         }
-        return new ChildProcessException("the rsc child process was ended after " + cause, cause);
+        return ChildProcessException.ended("the rsc child process was ended after " + cause, cause);
     }
 }

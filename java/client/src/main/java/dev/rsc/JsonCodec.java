@@ -57,7 +57,12 @@ public final class JsonCodec implements Codec {
                 .collect(Collectors.joining("->"));
     }
 
-    /** Jackson's text can quote the payload. It cannot if an empty object gets the same, as for a faulty class. */
+    /**
+     * Returns Jackson's message only if decoding an empty object gives the same one. Such a message describes a fault
+     * of the class, such as a missing constructor, whereas any other may quote the payload.
+     *
+     * <p>Keep it in step with {@code Jackson3Codec.detailOf} in the starter.
+     */
     private String detailOf(JsonMappingException error) {
         Type failed = null;
         if (error instanceof InvalidDefinitionException invalid) {

@@ -12,7 +12,7 @@ public class PublishException extends RscException {
     /** Reports a publish that has failed because its producer could not start, or is closed. */
     public PublishException(RuntimeException cause) {
         super("nothing was published: " + cause.getMessage(), cause);
-        this.isRetryable = cause instanceof ChildProcessException;
+        this.isRetryable = cause instanceof ChildProcessException child && child.isRetryable;
     }
 
     /** Returns whether a retry may succeed without an operator's intervention. */

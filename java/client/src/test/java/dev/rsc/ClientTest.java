@@ -8,8 +8,10 @@ import static org.junit.jupiter.api.Assertions.assertInstanceOf;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
+import com.sun.net.httpserver.HttpServer;
 import java.io.IOException;
 import java.io.UncheckedIOException;
+import java.net.InetSocketAddress;
 import java.nio.file.Files;
 import java.nio.file.Path;
 import java.nio.file.attribute.PosixFilePermissions;
@@ -208,6 +210,27 @@ class ClientTest {
         producer.publish("a", new Order(1));
     }
 
+    @Test
+    void publishToAForbiddenStreamIsAPublishException() throws IOException {
+        // The coordinator of a test deployment checks no roles.
+        var coordinator = HttpServer.create(new InetSocketAddress("127.0.0.1", 0), 0);
+        coordinator.createContext("/", exchange -> {
+            var body = "{\"errorCode\": \"FORBIDDEN\", \"message\": \"forbidden\"}".getBytes(UTF_8);
+            exchange.sendResponseHeaders(403, body.length);
+            exchange.getResponseBody().write(body);
+            exchange.close();
+        });
+        coordinator.start();
+        var url = "http://127.0.0.1:" + coordinator.getAddress().getPort();
+        try (var forbidden = deployment.connect(RscProducer.builder(stream)).coordinator(url).build()) {
+            var error = assertThrows(PublishException.class, () -> forbidden.publish("a", new Order(1)));
+            assertInstanceOf(AuthenticationException.class, error.getCause(), error.getMessage());
+            assertFalse(error.isRetryable());
+        } finally {
+            coordinator.stop(0);
+        }
+    }
+
     private static boolean waitsForConnection(Thread thread) {
         return thread.getState() == Thread.State.WAITING
                 && Stream.of(thread.getStackTrace()).anyMatch(frame -> frame.getMethodName().equals("open"));
@@ -300,6 +323,9 @@ class ClientTest {
         var missing = assertThrows(
                 ChildProcessException.class, () -> consumer().program(program).start(Order.class, message -> {}));
         assertTrue(missing.getMessage().endsWith("check the setting rsc.program"), missing.getMessage());
+        try (var unstartable = deployment.connect(RscProducer.builder(stream)).program(program).build()) {
+            assertFalse(assertThrows(PublishException.class, () -> unstartable.publish("a", "order")).isRetryable());
+        }
 
         Files.writeString(program, "#!/bin/sh\nsed -u '1s/\"version\":\"/&9/' | rsc \"$@\"\n");
         Files.setPosixFilePermissions(program, PosixFilePermissions.fromString("rwx------"));
