@@ -10,6 +10,7 @@ import dev.rsc.Codec;
 import dev.rsc.Message;
 import dev.rsc.OutgoingMessage;
 import dev.rsc.RscProducer;
+import dev.rsc.TestDeployment;
 import dev.rsc.TraceContext;
 import io.micrometer.core.instrument.MeterRegistry;
 import io.micrometer.observation.Observation;
@@ -26,6 +27,7 @@ import java.util.Map;
 import java.util.concurrent.BlockingQueue;
 import java.util.concurrent.LinkedBlockingQueue;
 import java.util.concurrent.locks.LockSupport;
+import java.util.function.Consumer;
 import java.util.stream.IntStream;
 import javax.sql.DataSource;
 import org.aopalliance.intercept.MethodInterceptor;
@@ -33,8 +35,11 @@ import org.junit.jupiter.api.BeforeEach;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.Timeout;
 import org.junit.jupiter.api.extension.ExtendWith;
+import org.slf4j.MDC;
 import org.springframework.aop.framework.ProxyFactory;
+import org.springframework.beans.factory.ObjectProvider;
 import org.springframework.beans.factory.annotation.Autowired;
+import org.springframework.beans.factory.annotation.Lookup;
 import org.springframework.boot.SpringBootConfiguration;
 import org.springframework.boot.autoconfigure.AutoConfigurations;
 import org.springframework.boot.autoconfigure.EnableAutoConfiguration;
@@ -98,8 +103,18 @@ class ApplicationTest {
 
     @SpringBootConfiguration
     @EnableAutoConfiguration
-    @Import({Listeners.class, Ledger.class, Bookings.class, Journal.class})
+    @Import({Listeners.class, Ledger.class, Bookings.class, Journal.class, Inheriting.class, LooksUp.class})
     static class Application {
+        @Autowired
+        ObjectProvider<Journal> journal;
+
+        /** Spring generates a subclass of this class, in addition to the proxy. */
+        @RscListener(stream = "undeclared", group = "configuration", maxDeliveries = "1")
+        @Transactional
+        void book(String kind) {
+            writeAndFail(journal.getObject(), "undeclared configuration");
+        }
+
         @Bean
         Postgres postgres() throws IOException {
             return new Postgres();
@@ -129,7 +144,7 @@ class ApplicationTest {
             });
             factory.addAdvice(new TransactionInterceptor(
                     (TransactionManager) manager, new AnnotationTransactionAttributeSource()));
-            return factory.getProxy();
+            return new ProxyFactory(factory.getProxy()).getProxy();
         }
     }
 
@@ -157,6 +172,13 @@ class ApplicationTest {
         @RscListener(stream = "lists", group = "messages", maxBufferBytes = "8MB", order = "shard")
         void messages(List<Message<Order>> messages) {
             messages.forEach(message -> message.payload().totalAmount());
+        }
+
+        @RscListener(stream = "contexts", group = "g", maxDeliveries = "5")
+        void leavesItsContext(String order) {
+            RECEIVED.add(String.valueOf(MDC.get("order")));
+            MDC.put("order", order);
+            throw new IllegalStateException();
         }
 
         @RscListener(stream = "signups", group = "payload", maxDeliveries = "1")
@@ -199,6 +221,11 @@ class ApplicationTest {
             next.run();
         }
 
+        @Transactional(readOnly = true)
+        void read(Runnable next) {
+            next.run();
+        }
+
         List<String> linesOf(String prefix) {
             return database.queryForList("select line from journal where line like ?", String.class, prefix + "%");
         }
@@ -223,6 +250,18 @@ class ApplicationTest {
             }
         }
 
+        @RscListener(stream = "slow", group = "reader", handlerTimeout = "2s", maxDeliveries = "1")
+        void inReadOnlyService(Message<String> message) {
+            journal.read(() -> awaitCancellation(message));
+            RECEIVED.add("has read");
+        }
+
+        @RscListener(stream = "undeclared", group = "jakarta", maxDeliveries = "1")
+        @jakarta.transaction.Transactional
+        void inJakartaTransaction(String kind) {
+            writeAndFail(journal, "undeclared jakarta");
+        }
+
         @RscListener(stream = "undeclared", group = "class", maxDeliveries = "1")
         @Transactional(noRollbackFor = FileNotFoundException.class)
         void throwsUndeclared(String kind) {
@@ -238,13 +277,38 @@ class ApplicationTest {
         }
     }
 
+    @Transactional
+    abstract static class Inherited<T> {
+        @Autowired
+        Journal journal;
+
+        @RscListener(stream = "undeclared", group = "inherited", maxDeliveries = "1")
+        public void book(T kind) {
+            writeAndFail(journal, "undeclared inherited");
+        }
+    }
+
+    /** Because it is public and its superclass is not, it has a bridge method. */
+    public static class Inheriting extends Inherited<String> {}
+
+    abstract static class LooksUp implements Consumer<String> {
+        @Lookup
+        abstract Journal journal();
+
+        @Override
+        @RscListener(stream = "undeclared", group = "lookup", maxDeliveries = "1")
+        @Transactional
+        public void accept(String kind) {
+            writeAndFail(journal(), "undeclared lookup");
+        }
+    }
+
     record Proxied(Journal journal) implements Booking {
         @Override
         @RscListener(stream = "undeclared", group = "proxy", maxDeliveries = "1")
         @Transactional
         public void book(String kind) {
-            journal.write("undeclared proxy", () -> {});
-            throwUndeclared(new IOException());
+            writeAndFail(journal, "undeclared proxy");
         }
 
         /** An aspect delays its transaction until the call is cancelled. */
@@ -260,6 +324,12 @@ class ApplicationTest {
         void book(String kind);
 
         void bookLate(Message<String> message);
+    }
+
+    /** It throws outside the journal, whose proxy would wrap the exception in an unchecked one. */
+    private static void writeAndFail(Journal journal, String line) {
+        journal.write(line, () -> {});
+        throwUndeclared(new IOException());
     }
 
     /** As Kotlin and Lombok do. */
@@ -345,16 +415,17 @@ class ApplicationTest {
     @Test
     void cancelledCallCommitsOnlyItsLaterTransactions() throws InterruptedException {
         rsc.publish("slow", "a", "order");
-        for (var group : List.of("own", "service", "late")) {
+        for (var group : List.of("own", "service", "late", "reader")) {
             servers.waitUntilConsumed("slow", group, DEADLINE);
         }
         assertThat(context.getBean(Journal.class).linesOf("slow")).containsExactly("slow cleanup");
+        assertThat(RECEIVED).containsExactly("has read");
     }
 
     @Test
     void undeclaredExceptionRollsBackUnlessItIsExempt() throws InterruptedException {
         List.of("usual", "exempt").forEach(kind -> rsc.publish("undeclared", "a", kind));
-        for (var group : List.of("class", "proxy")) {
+        for (var group : List.of("class", "proxy", "configuration", "jakarta", "inherited", "lookup")) {
             servers.waitUntilConsumed("undeclared", group, DEADLINE);
             assertThat(servers.deadLetters("undeclared", group, String.class)).hasSize(2);
         }
@@ -378,6 +449,20 @@ class ApplicationTest {
     }
 
     @Test
+    void validationRejectsNullOnlyAsTheWholePayload() throws IOException {
+        var codec = ValidatingCodec.find(context, context.getBean(Codec.class), new Class<?>[0]).orElseThrow();
+        assertThat(codec.decode("{\"note\": null}".getBytes(UTF_8), Map.class)).hasToString("{note=null}");
+        assertThatThrownBy(() -> codec.decode("null".getBytes(UTF_8), Map.class)).hasMessageContaining("is null");
+    }
+
+    @Test
+    void callDoesNotInheritTheMdcOfAFailedOne() throws InterruptedException {
+        rsc.publish("contexts", "a", "order");
+        servers.waitUntilConsumed("contexts", "g", DEADLINE);
+        assertThat(RECEIVED).hasSize(5).containsOnly("null");
+    }
+
+    @Test
     void faultOfThePayloadsClassIsShownWithoutThePayload() {
         var codec = context.getBean(Codec.class);
         assertThatThrownBy(() -> codec.decode("{\"one\": \"secret\"}".getBytes(UTF_8), Unconstructible.class))
@@ -394,13 +479,20 @@ class ApplicationTest {
         var publisher = new ApplicationContextRunner()
                 .withConfiguration(AutoConfigurations.of(RscAutoConfiguration.class))
                 .withPropertyValues("rsc.redis.url=" + servers.deployment().redisUrl());
-        publisher.withPropertyValues("rsc.coordinator=" + servers.deployment().coordinatorUrl())
-                .run(started -> assertThat(healthOf(started)).isEqualTo("UP"));
+        try (var own = TestDeployment.start()) {
+            own.createStream("orders");
+            publisher.withPropertyValues("rsc.coordinator=" + own.coordinatorUrl(), "rsc.redis.url=" + own.redisUrl())
+                    .run(started -> {
+                        assertThat(healthOf(started)).isEqualTo("UP");
+                        own.close();
+                        assertThat(healthOf(started)).as("in a later outage").isEqualTo("UP");
+                    });
+        }
         var misdirected = publisher.withPropertyValues("rsc.coordinator=http://127.0.0.1:1");
         misdirected.run(started -> assertThat(healthOf(started)).isEqualTo("DOWN"));
         misdirected.withPropertyValues("rsc.auto-startup=false")
                 .run(started -> assertThat(healthOf(started)).isEqualTo("UP"));
-        misdirected.withPropertyValues("management.health.rsc.enabled=false")
+        misdirected.withPropertyValues("management.health.rsc.enabled=off")
                 .run(started -> assertThat(started).doesNotHaveBean("rscHealthIndicator"));
     }
 

@@ -1,12 +1,17 @@
 package dev.rsc.spring;
 
 import static org.assertj.core.api.Assertions.assertThat;
+import static org.assertj.core.api.Assertions.assertThatThrownBy;
 import static org.awaitility.Awaitility.await;
 import static org.junit.jupiter.api.Assumptions.assumeTrue;
 
 import com.fasterxml.jackson.databind.ObjectMapper;
+import dev.rsc.Codec;
+import dev.rsc.JsonCodec;
 import jakarta.validation.Valid;
 import java.io.IOException;
+import java.lang.annotation.Retention;
+import java.lang.annotation.RetentionPolicy;
 import java.time.Duration;
 import java.util.List;
 import java.util.concurrent.BlockingQueue;
@@ -16,14 +21,22 @@ import java.util.concurrent.atomic.AtomicReference;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.Timeout;
 import org.junit.jupiter.api.extension.ExtendWith;
+import org.springframework.aop.framework.ProxyFactory;
+import org.springframework.aop.framework.ProxyFactoryBean;
+import org.springframework.beans.factory.FactoryBean;
 import org.springframework.beans.factory.ObjectProvider;
 import org.springframework.beans.factory.annotation.Autowired;
+import org.springframework.boot.LazyInitializationBeanFactoryPostProcessor;
 import org.springframework.boot.autoconfigure.AutoConfigurations;
 import org.springframework.boot.test.context.runner.ApplicationContextRunner;
 import org.springframework.boot.test.system.CapturedOutput;
 import org.springframework.boot.test.system.OutputCaptureExtension;
+import org.springframework.context.ApplicationContext;
+import org.springframework.context.annotation.Bean;
 import org.springframework.scheduling.annotation.Async;
+import org.springframework.transaction.annotation.Transactional;
 import org.springframework.transaction.interceptor.MatchAlwaysTransactionAttributeSource;
+import org.springframework.transaction.interceptor.TransactionInterceptor;
 import org.springframework.util.ClassUtils;
 
 @Timeout(120)
@@ -54,6 +67,57 @@ class LifecycleTest {
     static class Validates {
         @RscListener(stream = "orders", group = "g")
         void bill(@Valid String order) {}
+    }
+
+    static class Declines {
+        @RscListener(stream = "orders", group = "g")
+        void decline(@ValidOrder String order) throws IllegalStateException {}
+    }
+
+    @Retention(RetentionPolicy.RUNTIME)
+    @interface ValidOrder {}
+
+    interface Shipping {
+        void ship(String order);
+    }
+
+    static class Shipper implements Shipping {
+        @Override
+        @RscListener(stream = "orders", group = "g")
+        @Transactional
+        public void ship(String order) {}
+    }
+
+    static class ShipperFactory implements FactoryBean<Shipping> {
+        @Override
+        public Shipping getObject() {
+            return proxyOf(new Shipper());
+        }
+
+        @Override
+        public Class<?> getObjectType() {
+            return Shipping.class;
+        }
+    }
+
+    static class ByInterface {
+        @Bean
+        Shipping shipping() {
+            return proxyOf(new Shipper());
+        }
+    }
+
+    static class ByProxyFactoryBean {
+        @Bean
+        ProxyFactoryBean shipping() {
+            var factory = new ProxyFactoryBean();
+            factory.setTarget(new Shipper());
+            return factory;
+        }
+    }
+
+    private static Shipping proxyOf(Shipping target) {
+        return (Shipping) new ProxyFactory(target).getProxy();
     }
 
     static class Billing implements AutoCloseable {
@@ -96,9 +160,52 @@ class LifecycleTest {
 
     @Test
     void listenerWhoseSharedRulesCommitAfterAFailureIsRefused() {
-        withoutServers.withBean(MatchAlwaysTransactionAttributeSource.class)
-                .withUserConfiguration(Cancellations.class)
+        var interceptor = new TransactionInterceptor();
+        interceptor.setTransactionAttributeSource(new MatchAlwaysTransactionAttributeSource());
+        var application = withoutServers.withBean(TransactionInterceptor.class, () -> interceptor);
+        application.withUserConfiguration(Cancellations.class)
                 .run(context -> assertThat(context).getFailure().hasMessageContaining("would commit half its work"));
+        application.withUserConfiguration(Declines.class).run(LifecycleTest::assertHasListeners);
+    }
+
+    @Test
+    void transactionBehindAnOpaqueProxyIsRefused() {
+        var factory = new ProxyFactory(new Shipper());
+        factory.setOpaque(true);
+        withoutServers.withBean(Object.class, factory::getProxy)
+                .run(context -> assertThat(context).getFailure().hasMessageContaining("opaque proxy"));
+    }
+
+    @Test
+    void proxyAndItsTargetAreOneListener() {
+        var target = new Shipper();
+        var proxy = proxyOf(target);
+        withoutServers.withBean("target", Shipper.class, () -> target)
+                .withBean("proxy", Shipping.class, () -> proxy)
+                .withBean("again", Shipping.class, () -> proxy)
+                .run(context -> assertThat(ListenerBeans.find(context.getBeanFactory()))
+                        .singleElement().matches(found -> found.bean() == proxy));
+    }
+
+    @Test
+    void listenerIsFoundWhateverTypeItsBeanDeclares() {
+        var lazily = withoutServers.withInitializer(
+                context -> context.addBeanFactoryPostProcessor(new LazyInitializationBeanFactoryPostProcessor()));
+        for (var bean : List.of(ShipperFactory.class, ByInterface.class, ByProxyFactoryBean.class)) {
+            withoutServers.withUserConfiguration(bean).run(LifecycleTest::assertHasListeners);
+            lazily.withUserConfiguration(bean).run(LifecycleTest::assertHasListeners);
+        }
+    }
+
+    @Test
+    void listenerThatAppearsAfterTheStartupIsRefused() {
+        withoutServers.withBean(Shipping.class, Shipper::new, definition -> definition.setLazyInit(true))
+                .run(context -> assertThatThrownBy(() -> context.getBean(Shipping.class))
+                        .hasMessageContaining("would never start"));
+    }
+
+    private static void assertHasListeners(ApplicationContext context) {
+        assertThat(context.getBean(RscListenerRegistry.class).hasListeners()).isTrue();
     }
 
     @Test
@@ -114,6 +221,7 @@ class LifecycleTest {
         withoutServers.withUserConfiguration(Validates.class).run(context -> {
             assertThat(context).getFailure().hasMessageContaining("spring-boot-starter-validation");
         });
+        withoutServers.withUserConfiguration(Declines.class).run(LifecycleTest::assertHasListeners);
     }
 
     @Test
@@ -124,11 +232,24 @@ class LifecycleTest {
     }
 
     @Test
-    void mappersOfBothJacksonsAreRefused() throws ClassNotFoundException {
+    void jackson3IsUsedUnlessTheApplicationConfiguresJackson2(CapturedOutput output) throws ClassNotFoundException {
         var name = "tools.jackson.databind.ObjectMapper";
         assumeTrue(ClassUtils.isPresent(name, null), "only Boot 4 has Jackson 3");
-        withoutServers.withBean("new", Class.forName(name)).withBean("old", ObjectMapper.class).run(context -> {
-            assertThat(context).getFailure().hasMessageContaining("with a Codec bean");
+        var application = withoutServers.withBean("new", Class.forName(name)).withBean("old", ObjectMapper.class);
+        application.withBean("older", ObjectMapper.class)
+                .run(context -> assertThat(context).getBean(Codec.class).isNotInstanceOf(JsonCodec.class));
+        assertThat(output.getOut()).containsOnlyOnce("ignored=[old, older]");
+        for (var setting :
+                List.of("spring.jackson2.time-zone=UTC", "spring.http.converters.preferred-json-mapper=jackson2")) {
+            application.withPropertyValues(setting)
+                    .run(context -> assertThat(context).getBean(Codec.class).isInstanceOf(JsonCodec.class));
+        }
+    }
+
+    @Test
+    void severalMappersWithoutAPrimaryOneAreRefused() {
+        withoutServers.withBean("one", ObjectMapper.class).withBean("other", ObjectMapper.class).run(context -> {
+            assertThat(context).getFailure().hasMessageContainingAll("[one, other]", "Codec bean");
         });
     }
 

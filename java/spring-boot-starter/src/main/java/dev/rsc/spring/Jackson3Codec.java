@@ -6,9 +6,7 @@ import dev.rsc.JsonCodec;
 import java.lang.reflect.Type;
 import java.util.Map;
 import java.util.Objects;
-import java.util.Optional;
 import java.util.stream.Collectors;
-import org.springframework.context.ApplicationContext;
 import tools.jackson.core.JacksonException;
 import tools.jackson.databind.ObjectMapper;
 import tools.jackson.databind.exc.InvalidDefinitionException;
@@ -16,10 +14,9 @@ import tools.jackson.databind.exc.MismatchedInputException;
 
 /** Like {@link JsonCodec}, with the Jackson of Boot 4. */
 public record Jackson3Codec(ObjectMapper mapper) implements Codec {
-    /** Returns the codec for the application's mapper. It is a class of its own, because Jackson 3 is optional. */
-    static Optional<Codec> find(ApplicationContext context) {
-        return Optional.ofNullable(context.getBeanProvider(ObjectMapper.class).getIfAvailable())
-                .map(Jackson3Codec::new);
+    /** Only this class names the type, because Jackson 3 is optional. */
+    static Class<ObjectMapper> mapperType() {
+        return ObjectMapper.class;
     }
 
     @Override
@@ -44,7 +41,7 @@ public record Jackson3Codec(ObjectMapper mapper) implements Codec {
                 .collect(Collectors.joining("->"));
     }
 
-    /** Returns Jackson's text if it cannot quote the payload, because an empty object gets the same. */
+    /** Keep it in step with {@code JsonCodec.detailOf}, which explains it. */
     private String detailOf(JacksonException error) {
         Type failed = null;
         if (error instanceof InvalidDefinitionException invalid) {

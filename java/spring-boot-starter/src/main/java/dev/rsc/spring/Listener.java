@@ -13,7 +13,6 @@ import java.lang.reflect.Type;
 import java.time.Duration;
 import java.util.ArrayList;
 import java.util.List;
-import java.util.Objects;
 import java.util.Optional;
 import java.util.stream.Stream;
 import org.springframework.aop.support.AopUtils;
@@ -40,7 +39,7 @@ import org.springframework.core.env.Environment;
 import org.springframework.scheduling.annotation.Async;
 import org.springframework.util.ClassUtils;
 import org.springframework.util.ReflectionUtils;
-import org.springframework.validation.annotation.ValidationAnnotationUtils;
+import org.springframework.validation.annotation.Validated;
 
 /** A method with {@link RscListener}, which has passed the checks that need no server. */
 final class Listener {
@@ -124,10 +123,16 @@ final class Listener {
         // These include the annotations in the bean's interfaces.
         var ofParameter = new AnnotatedMethod(method).getMethodParameters()[0].getParameterAnnotations();
         return Stream.concat(Stream.of(ofParameter), annotationsIn(method.getAnnotatedParameterTypes()[0]))
-                .map(ValidationAnnotationUtils::determineValidationHints)
-                .filter(Objects::nonNull)
-                .findFirst()
-                .map(hints -> Stream.of(hints).filter(Class.class::isInstance).toArray(Class<?>[]::new));
+                .flatMap(annotation -> validationGroupsOf(annotation).stream())
+                .findFirst();
+    }
+
+    private static Optional<Class<?>[]> validationGroupsOf(Annotation annotation) {
+        // Jakarta Validation is optional, so its class may be missing.
+        if (annotation.annotationType().getName().equals("jakarta.validation.Valid")) {
+            return Optional.of(new Class<?>[0]);
+        }
+        return Optional.ofNullable(AnnotationUtils.getAnnotation(annotation, Validated.class)).map(Validated::value);
     }
 
     private static Stream<Annotation> annotationsIn(AnnotatedType type) {

@@ -1,58 +1,38 @@
 package dev.rsc.spring;
 
-import com.fasterxml.jackson.databind.ObjectMapper;
 import dev.rsc.Codec;
-import dev.rsc.ConfigException;
-import dev.rsc.JsonCodec;
 import io.micrometer.core.instrument.MeterRegistry;
 import io.micrometer.observation.ObservationRegistry;
 import java.util.Optional;
 import org.springframework.beans.factory.ObjectProvider;
+import org.springframework.boot.LazyInitializationExcludeFilter;
 import org.springframework.boot.autoconfigure.AutoConfiguration;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnClass;
-import org.springframework.boot.autoconfigure.condition.ConditionalOnExpression;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnMissingBean;
 import org.springframework.boot.context.properties.EnableConfigurationProperties;
-import org.springframework.boot.context.properties.bind.Bindable;
-import org.springframework.boot.context.properties.bind.Binder;
 import org.springframework.context.ApplicationContext;
 import org.springframework.context.ConfigurableApplicationContext;
 import org.springframework.context.annotation.Bean;
+import org.springframework.context.annotation.Condition;
+import org.springframework.context.annotation.ConditionContext;
+import org.springframework.context.annotation.Conditional;
 import org.springframework.context.annotation.Configuration;
 import org.springframework.core.env.ConfigurableEnvironment;
-import org.springframework.util.ClassUtils;
+import org.springframework.core.type.AnnotatedTypeMetadata;
 
 /** Provides {@link RscTemplate}, and runs the methods with {@link RscListener}. */
 @AutoConfiguration
 @EnableConfigurationProperties({RscProperties.class, ConsumerProperties.class})
 public class RscAutoConfiguration {
-    /** Boot's own condition for this is in a different package in each version. */
-    private static final String IS_HEALTH_ENABLED =
-            "${management.health.rsc.enabled:${management.health.defaults.enabled:true}}";
-
     @Bean
     @ConditionalOnMissingBean
     Codec rscCodec(ApplicationContext context) {
-        var hasJackson3 = ClassUtils.isPresent("tools.jackson.databind.ObjectMapper", context.getClassLoader());
-        var ofJackson3 = hasJackson3 ? Jackson3Codec.find(context) : Optional.<Codec>empty();
-        var ofJackson2 = Optional.ofNullable(context.getBeanProvider(ObjectMapper.class).getIfAvailable())
-                .<Codec>map(JsonCodec::new);
-        if (ofJackson3.isPresent() && ofJackson2.isPresent()) {
-            throw new ConfigException("the application has mappers of both Jackson 2 and Jackson 3; choose the one "
-                    + "for payloads with a Codec bean: new JsonCodec(mapper) or new Jackson3Codec(mapper)");
-        }
-        return ofJackson3.or(() -> ofJackson2).orElseGet(() -> codecWithoutMapper(context));
+        return JacksonCodecs.choose(context);
     }
 
-    /** The starter depends on Boot's starter for JSON, so a mapper is missing only if that is excluded. */
-    private static Codec codecWithoutMapper(ApplicationContext context) {
-        var settings = Binder.get(context.getEnvironment())
-                .bind("spring.jackson", Bindable.mapOf(String.class, Object.class));
-        if (settings.isBound()) {
-            throw new ConfigException("the properties spring.jackson.* cannot apply to payloads, because the "
-                    + "application has no ObjectMapper; enable JacksonAutoConfiguration, or define a Codec bean");
-        }
-        return new JsonCodec();
+    @Bean
+    static LazyInitializationExcludeFilter rscEagerListeners() {
+        return (name, definition, type) -> ListenerBeans.mayHideListeners(definition, type);
     }
 
     @Bean
@@ -93,9 +73,19 @@ public class RscAutoConfiguration {
         }
     }
 
+    /** Boot's own condition for this is in a different package in each version. */
+    static class IsHealthEnabled implements Condition {
+        @Override
+        public boolean matches(ConditionContext context, AnnotatedTypeMetadata metadata) {
+            var environment = context.getEnvironment();
+            var byDefault = environment.getProperty("management.health.defaults.enabled", Boolean.class, true);
+            return environment.getProperty("management.health.rsc.enabled", Boolean.class, byDefault);
+        }
+    }
+
     @Configuration(proxyBeanMethods = false)
     @ConditionalOnClass(org.springframework.boot.actuate.health.HealthIndicator.class)
-    @ConditionalOnExpression(IS_HEALTH_ENABLED)
+    @Conditional(IsHealthEnabled.class)
     static class HealthOfBoot3 {
         @Bean
         @ConditionalOnMissingBean(name = "rscHealthIndicator")
@@ -110,7 +100,7 @@ public class RscAutoConfiguration {
 
     @Configuration(proxyBeanMethods = false)
     @ConditionalOnClass(org.springframework.boot.health.contributor.HealthIndicator.class)
-    @ConditionalOnExpression(IS_HEALTH_ENABLED)
+    @Conditional(IsHealthEnabled.class)
     static class HealthOfBoot4 {
         @Bean
         @ConditionalOnMissingBean(name = "rscHealthIndicator")

@@ -4,7 +4,6 @@ import dev.rsc.BatchHandler;
 import dev.rsc.Batches;
 import dev.rsc.RscConsumer;
 import dev.rsc.RscException;
-import java.lang.reflect.Method;
 import java.time.Duration;
 import java.util.ArrayList;
 import java.util.List;
@@ -14,20 +13,10 @@ import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CopyOnWriteArrayList;
 import org.slf4j.Logger;
 import org.slf4j.LoggerFactory;
-import org.springframework.aop.framework.AopProxyUtils;
-import org.springframework.aop.framework.ProxyConfig;
-import org.springframework.aop.framework.autoproxy.AutoProxyUtils;
-import org.springframework.aop.scope.ScopedProxyUtils;
-import org.springframework.aop.support.AopUtils;
-import org.springframework.beans.factory.FactoryBean;
 import org.springframework.beans.factory.SmartInitializingSingleton;
 import org.springframework.boot.context.properties.bind.Binder;
 import org.springframework.context.ConfigurableApplicationContext;
 import org.springframework.context.SmartLifecycle;
-import org.springframework.core.DecoratingProxy;
-import org.springframework.core.MethodIntrospector;
-import org.springframework.core.annotation.AnnotatedElementUtils;
-import org.springframework.core.annotation.AnnotationUtils;
 import org.springframework.core.task.VirtualThreadTaskExecutor;
 import org.springframework.util.ClassUtils;
 
@@ -57,46 +46,14 @@ public final class RscListenerRegistry implements SmartInitializingSingleton, Sm
 
     @Override
     public void afterSingletonsInstantiated() {
-        for (var name : context.getBeanNamesForType(Object.class)) {
-            var type = ScopedProxyUtils.isScopedTarget(name) ? null : targetClassOf(name);
-            if (type != null && AnnotationUtils.isCandidateClass(type, RscListener.class)) {
-                addListeners(name, ClassUtils.getUserClass(type));
-            }
+        for (var found : ListenerBeans.find(context.getBeanFactory())) {
+            found.methods().forEach((method, annotation) ->
+                    add(new Listener(found.bean(), found.type(), method, annotation, context, clients.codec())));
         }
         if (HAS_TRANSACTIONS) {
             Transactions.prepare(context, listeners);
         }
         clients.servers().prepare(listeners);
-    }
-
-    /** Returns the class behind a bean's proxies, or {@code null} if it is unknown. */
-    private Class<?> targetClassOf(String name) {
-        var beans = context.getBeanFactory();
-        // The bean factory knows the targets of only those proxies that its post-processors have created.
-        var singleton = beans.getSingleton(name);
-        var isProxyFactory = singleton instanceof FactoryBean && singleton instanceof ProxyConfig;
-        var bean = isProxyFactory ? beans.getBean(name) : singleton;
-        if (bean instanceof DecoratingProxy proxy) {
-            return proxy.getDecoratedClass();
-        }
-        return AopUtils.isAopProxy(bean)
-                ? AopProxyUtils.ultimateTargetClass(bean)
-                : AutoProxyUtils.determineTargetClass(beans, name);
-    }
-
-    private void addListeners(String name, Class<?> type) {
-        MethodIntrospector.MetadataLookup<RscListener> lookup =
-                method -> AnnotatedElementUtils.findMergedAnnotation(method, RscListener.class);
-        Map<Method, RscListener> methods;
-        try {
-            methods = MethodIntrospector.selectMethods(type, lookup);
-        } catch (IllegalStateException unresolvable) {
-            // A library's bean can refer to optional classes that are missing.
-            LOGGER.debug("failed to look for listeners bean={}", name, unresolvable);
-            return;
-        }
-        methods.forEach((method, annotation) ->
-                add(new Listener(context.getBean(name), type, method, annotation, context, clients.codec())));
     }
 
     private void add(Listener added) {

@@ -2,9 +2,11 @@ package dev.rsc.spring;
 
 import dev.rsc.BatchHandler;
 import dev.rsc.Message;
+import java.lang.reflect.Method;
+import java.lang.reflect.Modifier;
+import java.lang.reflect.Proxy;
 import java.util.ArrayList;
 import java.util.Collections;
-import java.util.IdentityHashMap;
 import java.util.List;
 import java.util.Objects;
 import java.util.Set;
@@ -14,19 +16,21 @@ import org.slf4j.Logger;
 import org.slf4j.LoggerFactory;
 import org.springframework.aop.framework.Advised;
 import org.springframework.aop.framework.AopProxyUtils;
+import org.springframework.aop.support.AopUtils;
 import org.springframework.beans.factory.BeanFactoryUtils;
 import org.springframework.context.ApplicationContext;
 import org.springframework.core.KotlinDetector;
+import org.springframework.objenesis.SpringObjenesis;
 import org.springframework.transaction.ConfigurableTransactionManager;
 import org.springframework.transaction.TransactionExecution;
 import org.springframework.transaction.TransactionExecutionListener;
 import org.springframework.transaction.TransactionManager;
 import org.springframework.transaction.annotation.AnnotationTransactionAttributeSource;
-import org.springframework.transaction.interceptor.RollbackRuleAttribute;
+import org.springframework.transaction.interceptor.DelegatingTransactionAttribute;
 import org.springframework.transaction.interceptor.RuleBasedTransactionAttribute;
+import org.springframework.transaction.interceptor.TransactionAspectSupport;
 import org.springframework.transaction.interceptor.TransactionAttribute;
 import org.springframework.transaction.interceptor.TransactionAttributeSource;
-import org.springframework.transaction.interceptor.TransactionInterceptor;
 import org.springframework.util.ClassUtils;
 
 /**
@@ -41,10 +45,9 @@ final class Transactions {
 
     /**
      * @param message any of the call's messages, which share its cancellation
-     * @param ownTransaction the name of the transaction that surrounds the listener's method
-     * @param cleanups the other transactions that have begun after the cancellation
+     * @param cleanups the transactions that have begun after the cancellation, other than the listener's own
      */
-    private record RunningCall(Message<?> message, String ownTransaction, Set<TransactionExecution> cleanups) {}
+    private record RunningCall(Listener listener, Message<?> message, Set<TransactionExecution> cleanups) {}
 
     private Transactions() {}
 
@@ -56,10 +59,14 @@ final class Transactions {
         BeanFactoryUtils.beansOfTypeIncludingAncestors(context, TransactionManager.class)
                 .forEach(Transactions::addGuard);
         for (var listener : listeners) {
-            for (var source : sourcesOf(context, listener)) {
-                // Spring keeps the rules of an interface's method apart from those of its implementation.
-                for (var method : List.of(listener.declared, listener.method)) {
-                    rollBackOnAnyException(listener, source, source.getTransactionAttribute(method, listener.type));
+            for (var interceptor : interceptorsOf(context, listener)) {
+                var source = interceptor.getTransactionAttributeSource();
+                if (source == null) {
+                    continue;
+                }
+                checkFixedRules(listener, source.getTransactionAttribute(listener.method, listener.type));
+                if (!(source instanceof ListenerAwareSource)) {
+                    interceptor.setTransactionAttributeSource(new ListenerAwareSource(source));
                 }
             }
         }
@@ -67,9 +74,8 @@ final class Transactions {
 
     /** Returns a handler whose transactions know of its cancellation. */
     static BatchHandler<Object> guarded(Listener listener, BatchHandler<Object> handler) {
-        var ownTransaction = ClassUtils.getQualifiedMethodName(listener.declared, listener.type);
         return messages -> {
-            CALL.set(new RunningCall(messages.get(0), ownTransaction, Collections.newSetFromMap(new WeakHashMap<>())));
+            CALL.set(new RunningCall(listener, messages.get(0), Collections.newSetFromMap(new WeakHashMap<>())));
             try {
                 handler.handle(messages);
             } finally {
@@ -91,40 +97,109 @@ final class Transactions {
         }
     }
 
-    /** A proxy that the application has built itself can have a source that is no bean. */
-    private static Set<TransactionAttributeSource> sourcesOf(ApplicationContext context, Listener listener) {
-        var sources = Collections.<TransactionAttributeSource>newSetFromMap(new IdentityHashMap<>());
-        sources.addAll(context.getBeansOfType(TransactionAttributeSource.class).values());
-        for (var bean = listener.bean; bean instanceof Advised proxy; bean = AopProxyUtils.getSingletonTarget(bean)) {
-            for (var advisor : proxy.getAdvisors()) {
-                if (advisor.getAdvice() instanceof TransactionInterceptor interceptor) {
-                    sources.add(interceptor.getTransactionAttributeSource());
+    /** A proxy that the application has built itself can have an interceptor that is no bean. */
+    private static List<TransactionAspectSupport> interceptorsOf(ApplicationContext context, Listener listener) {
+        var interceptors = new ArrayList<>(
+                BeanFactoryUtils.beansOfTypeIncludingAncestors(context, TransactionAspectSupport.class).values());
+        for (var layer : ListenerBeans.layersOf(listener.bean)) {
+            if (layer instanceof Advised proxy) {
+                for (var advisor : proxy.getAdvisors()) {
+                    if (advisor.getAdvice() instanceof TransactionAspectSupport interceptor) {
+                        interceptors.add(interceptor);
+                    }
                 }
+            } else if (AopUtils.isAopProxy(layer) && isAnnotated(listener)) {
+                throw Listener.refusal(listener.declared, "would commit half its work after a checked exception, "
+                        + "because an opaque proxy hides its transaction's rules; remove setOpaque(true)");
             }
         }
-        return sources;
+        return interceptors;
     }
 
-    /** By default, Spring commits after a checked exception, which Kotlin and Lombok throw without declaring it. */
-    private static void rollBackOnAnyException(
-            Listener listener, TransactionAttributeSource source, TransactionAttribute attribute) {
-        if (attribute == null) {
+    private static boolean isAnnotated(Listener listener) {
+        var annotations = new AnnotationTransactionAttributeSource(/* publicMethodsOnly= */ false);
+        return annotations.hasTransactionAttribute(listener.declared, listener.type);
+    }
+
+    /** An attribute without a list of rules cannot be extended, because it does not show what it exempts on purpose. */
+    private static void checkFixedRules(Listener listener, TransactionAttribute attribute) {
+        if (attribute == null || attribute instanceof RuleBasedTransactionAttribute) {
             return;
         }
-        if (source instanceof AnnotationTransactionAttributeSource
-                && attribute instanceof RuleBasedTransactionAttribute ruleBased) {
-            // This source caches one attribute for each method and class, so no other method is affected. The rule
-            // for the closest superclass wins, so `noRollbackFor` still applies.
-            var rules = new ArrayList<>(ruleBased.getRollbackRules());
-            rules.add(new RollbackRuleAttribute(Throwable.class));
-            ruleBased.setRollbackRules(rules);
-            return;
+        var thrown = new ArrayList<>(List.of(listener.declared.getExceptionTypes()));
+        if (KotlinDetector.isKotlinType(listener.type)) {
+            thrown.add(Exception.class);
         }
-        var mayThrowChecked =
-                listener.declared.getExceptionTypes().length > 0 || KotlinDetector.isKotlinType(listener.type);
-        if (mayThrowChecked && !attribute.rollbackOn(new Exception())) {
-            throw Listener.refusal(listener.declared, "would commit half its work after a checked exception; "
-                    + "add a rule to its transaction that rolls back on Exception");
+        for (var type : thrown) {
+            var isChecked = !RuntimeException.class.isAssignableFrom(type) && !Error.class.isAssignableFrom(type);
+            if (isChecked && !attribute.rollbackOn(exampleOf(type))) {
+                throw Listener.refusal(listener.declared, "would commit half its work after " + type.getName()
+                        + "; add a rule to its transaction that rolls back on Exception");
+            }
+        }
+    }
+
+    /** It calls no constructor. The closest superclass stands in for an abstract class. */
+    private static Throwable exampleOf(Class<?> type) {
+        return Modifier.isAbstract(type.getModifiers())
+                ? exampleOf(type.getSuperclass())
+                : (Throwable) new SpringObjenesis().newInstance(type);
+    }
+
+    private static String ownTransactionOf(Listener listener) {
+        return ClassUtils.getQualifiedMethodName(listener.declared, listener.type);
+    }
+
+    /** Gives a listener its {@link OwnTransaction} during a call. Everything else gets the application's attributes. */
+    private record ListenerAwareSource(TransactionAttributeSource source) implements TransactionAttributeSource {
+        @Override
+        public boolean isCandidateClass(Class<?> targetClass) {
+            return source.isCandidateClass(targetClass);
+        }
+
+        @Override
+        public TransactionAttribute getTransactionAttribute(Method method, Class<?> targetClass) {
+            var attribute = source.getTransactionAttribute(method, targetClass);
+            var call = CALL.get();
+            return attribute != null && call != null && isListener(call.listener(), method, targetClass)
+                    ? new OwnTransaction(attribute, ownTransactionOf(call.listener()))
+                    : attribute;
+        }
+
+        /**
+         * The method can be an interface's, a superclass's or a bridge, so only its name is certain. The class can be a
+         * generated subclass, or a further proxy.
+         */
+        private static boolean isListener(Listener listener, Method method, Class<?> targetClass) {
+            return method.getName().equals(listener.declared.getName())
+                    && (targetClass == null
+                            || listener.type.isAssignableFrom(targetClass)
+                            || Proxy.isProxyClass(targetClass));
+        }
+    }
+
+    /** The attribute of the transaction that surrounds a listener's method. */
+    private static final class OwnTransaction extends DelegatingTransactionAttribute {
+        private final TransactionAttribute configured;
+        private final String name;
+
+        OwnTransaction(TransactionAttribute configured, String name) {
+            super(configured);
+            this.configured = configured;
+            this.name = name;
+        }
+
+        @Override
+        public String getName() {
+            return name;
+        }
+
+        /** If no rule matches, Spring commits after a checked exception, which Kotlin and Lombok do not declare. */
+        @Override
+        public boolean rollbackOn(Throwable error) {
+            var matchesNoRule = configured instanceof RuleBasedTransactionAttribute ruleBased
+                    && ruleBased.getRollbackRules().stream().allMatch(rule -> rule.getDepth(error) < 0);
+            return matchesNoRule || configured.rollbackOn(error);
         }
     }
 
@@ -133,7 +208,7 @@ final class Transactions {
         @Override
         public void beforeBegin(TransactionExecution transaction) {
             var call = CALL.get();
-            if (isCancelled(call) && !call.ownTransaction().equals(transaction.getTransactionName())) {
+            if (isCancelled(call) && !ownTransactionOf(call.listener()).equals(transaction.getTransactionName())) {
                 call.cleanups().add(transaction);
             }
         }

@@ -33,6 +33,9 @@ record ValidatingCodec(Codec codec, Validator validator, Class<?>[] groups) impl
     @Override
     public Object decode(byte[] data, Type type) throws IOException {
         var payload = codec.decode(data, type);
+        if (payload == null) {
+            throw new DecodeException("the payload is null");
+        }
         var problems = problemsOf(payload).distinct().sorted().toList();
         if (!problems.isEmpty()) {
             throw new DecodeException(String.join(", ", problems));
@@ -42,11 +45,8 @@ record ValidatingCodec(Codec codec, Validator validator, Class<?>[] groups) impl
 
     /** A validator does not look into a container that it is given. */
     private Stream<String> problemsOf(Object value) {
-        if (value == null) {
-            return Stream.of("a value is null");
-        }
         var own = validator.validate(value, groups).stream().map(ValidatingCodec::describe);
-        return Stream.concat(own, elementsOf(value).flatMap(this::problemsOf));
+        return Stream.concat(own, elementsOf(value).filter(Objects::nonNull).flatMap(this::problemsOf));
     }
 
     private static Stream<?> elementsOf(Object value) {
