@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use reqwest::StatusCode;
-use rsc_protocol::{ErrorCode, NameError, shell_quote};
+use rsc_protocol::{ErrorCode, NameError, Status, shell_quote};
 use rsc_redis::{RedisClientError, SettingsError, TlsError};
 use thiserror::Error;
 
@@ -75,12 +75,63 @@ pub enum StartError {
     /// The background thread could not be started.
     #[error("failed to start the background thread: {0}")]
     Thread(io::Error),
+    /// The client has not become ready in time.
+    #[error("not ready after {} s: {reason}", waited.as_secs())]
+    NotReady {
+        /// The time for which the start has waited.
+        waited: Duration,
+        /// The last obstacle, such as an unreachable server or a missing group.
+        reason: String,
+    },
+    /// The consumer has ended before it was ready, as when its credentials are rejected.
+    #[error(transparent)]
+    Terminated(#[from] MemberRejected),
 }
 
 impl StartError {
     pub(crate) fn invalid_setting(setting: &'static str, reason: &'static str) -> Self {
         StartError::InvalidSetting { setting, reason }
     }
+}
+
+/// Why a consumer has ended although the application did not stop it.
+#[derive(Clone, Debug, Error)]
+#[non_exhaustive]
+pub enum MemberRejected {
+    /// The heartbeat is invalid or its protocol version is unsupported.
+    #[error("the coordinator rejected consumer {member_id}: {}: {reason}", status.as_str())]
+    Protocol {
+        /// The consumer's ID.
+        member_id: String,
+        /// `INVALID_REQUEST` or `UNSUPPORTED_PROTOCOL`.
+        status: Status,
+        /// The reason given by the coordinator.
+        reason: String,
+    },
+    /// The credentials are missing or invalid, and cannot be renewed.
+    #[error("consumer {member_id} stopped: {cause}")]
+    Credentials {
+        /// The consumer's ID.
+        member_id: String,
+        /// The coordinator's response.
+        cause: RequestError,
+    },
+    /// The consumer's Redis is not the coordinator's. It has handled no message from there.
+    #[error("consumer {member_id} stopped: {cause}")]
+    OtherDeployment {
+        /// The consumer's ID.
+        member_id: String,
+        /// How the two differ.
+        cause: OtherDeployment,
+    },
+    /// A background task has panicked, or its runtime has ended.
+    #[error("consumer {member_id} stopped: its {task} task has panicked or was cancelled")]
+    TaskFailed {
+        /// The consumer's ID.
+        member_id: String,
+        /// The task's name, such as `heartbeat`.
+        task: &'static str,
+    },
 }
 
 /// A failed request to the coordinator.

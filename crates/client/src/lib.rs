@@ -20,6 +20,7 @@ pub mod group;
 #[doc(hidden)]
 pub mod http;
 pub mod producer;
+mod readiness;
 #[doc(hidden)]
 pub mod state;
 mod trace_context;

@@ -111,8 +111,8 @@ async fn consume(arguments: &ConsumeArguments) -> anyhow::Result<ExitCode> {
         started: AtomicU64::new(0),
         count_reached: Notify::new(),
     });
-    let starting =
-        Arc::clone(&handler).start(log.add_callbacks(builder(arguments)?), arguments.batch_per_key);
+    let builder = log.add_callbacks(builder(arguments)?).without_waiting_until_ready();
+    let starting = Arc::clone(&handler).start(builder, arguments.batch_per_key);
     let consumer = tokio::select! {
         consumer = starting => consumer.map_err(start_error)?,
         () = signals.next() => return Ok(ExitCode::SUCCESS),

@@ -15,6 +15,7 @@ use rsc_protocol::tenants::MAX_SEPARATOR_BYTES;
 use rsc_protocol::{GroupKey, envelope};
 use rsc_redis::{CommandError, ConnectionSettings, IoRuntime, RedisClientError, RedisMode};
 use tokio::runtime::Handle;
+use tokio::time::timeout_at;
 
 use super::context::{Context, RedisActivity};
 use super::failure_log::FailureLog;
@@ -30,6 +31,7 @@ use super::runtime::process::SharedProcess;
 use super::runtime::{startup, worker};
 use crate::credentials::Credentials;
 use crate::error::StartError;
+use crate::readiness::StartDeadline;
 use crate::transport::coordinator::{CoordinatorClient, CoordinatorSettings};
 use crate::transport::defaults;
 use crate::transport::deployment::DeploymentCheck;
@@ -46,6 +48,8 @@ const SHORT_LIMIT: Duration = Duration::from_secs(60);
 /// The delay between attempts to ask Redis for a required command.
 const DETECTION_RETRY_DELAY: Duration = Duration::from_millis(500);
 
+type OnCreated = dyn FnOnce(&Receiver) + Send + Sync;
+
 /// Configures and starts a [`Consumer`]. Created by [`Consumer::builder`].
 #[must_use = "a builder does nothing until `start` is called"]
 pub struct ConsumerBuilder {
@@ -59,6 +63,8 @@ pub struct ConsumerBuilder {
     wants_will: bool,
     share_will: Option<Arc<ShareSocket>>,
     callbacks: Callbacks,
+    waits_until_ready: bool,
+    on_created: Option<Box<OnCreated>>,
 }
 
 impl Consumer {
@@ -83,6 +89,8 @@ impl Consumer {
             wants_will: true,
             share_will: None,
             callbacks: Callbacks::default(),
+            waits_until_ready: true,
+            on_created: None,
         }
     }
 }
@@ -433,9 +441,26 @@ impl ConsumerBuilder {
 
     /// Keeps the consumer out of its group until [`Consumer::resume`] is called. Default: it joins at once.
     ///
-    /// `reason` appears in its [health](Consumer::health).
+    /// Its start does not wait until it is ready, so it has no deadline. `reason` appears in its
+    /// [health](Consumer::health).
     pub fn suspended(mut self, reason: impl Into<String>) -> Self {
         self.options.suspended_because = Some(reason.into());
+        self.without_waiting_until_ready()
+    }
+
+    /// Lets the consumer retry for ever, for a command that serves a readiness probe meanwhile.
+    #[doc(hidden)]
+    pub fn without_waiting_until_ready(mut self) -> Self {
+        self.waits_until_ready = false;
+        self
+    }
+
+    /// Passes the consumer to `callback` before the start waits until it is ready.
+    ///
+    /// A binding that gives up the start then stops it gracefully, because it may have been given shards.
+    #[doc(hidden)]
+    pub fn on_created(mut self, callback: impl FnOnce(&Receiver) + Send + Sync + 'static) -> Self {
+        self.on_created = Some(Box::new(callback));
         self
     }
 
@@ -445,18 +470,15 @@ impl ConsumerBuilder {
     /// message is retried while later ones with its key wait. If the shard is lost, the handler's future
     /// is dropped.
     ///
-    /// If Redis or the coordinators are unreachable, the consumer starts and keeps retrying. Only
-    /// with [`AckMode::XackDel`] does this call wait until Redis answers.
-    /// Drop the future to stop waiting.
-    ///
-    /// The consumer stays out of its group until Redis has answered, and leaves within a second if that
-    /// Redis lacks the group. It also stays out while Redis denies a command that it needs. Its
-    /// [health](Consumer::health) and log give the reason.
+    /// This waits until the consumer is ready: it has found its group in Redis, and has joined it. It need not
+    /// have a shard, and the group may be paused. Drop the future to stop waiting. After the start, the consumer
+    /// waits through outages, and its [health](Consumer::health) and log give the reason.
     ///
     /// # Errors
-    /// Fails if a setting is invalid, Redis rejects the configuration (wrong mode or password), or
-    /// it is too old for the [`ack_mode`](Self::ack_mode). It also fails if the consumer uses the
-    /// [default addresses](Consumer::builder) and a server does not answer there.
+    /// Fails with the reason if the consumer is not ready after 10 s, unless it starts
+    /// [suspended](Self::suspended). Fails sooner if a setting is invalid, a server rejects the configuration
+    /// or the credentials, or Redis is too old for the [`ack_mode`](Self::ack_mode). It also fails sooner if the
+    /// consumer uses the [default addresses](Consumer::builder) and a server does not answer there.
     ///
     /// # Panics
     /// Panics if called outside a tokio runtime.
@@ -577,6 +599,23 @@ impl ConsumerBuilder {
     /// # Errors
     /// See [`start`](Self::start).
     pub async fn subscribe(mut self) -> Result<Receiver, StartError> {
+        let mut obstacle = "Redis has not answered".to_owned();
+        if !self.waits_until_ready {
+            return self.create(&mut obstacle).await;
+        }
+        let deadline = StartDeadline::from_now();
+        let on_created = self.on_created.take();
+        let created = timeout_at(deadline.0, self.create(&mut obstacle)).await;
+        let receiver = created.map_err(|_| StartDeadline::missed(obstacle))??;
+        if let Some(on_created) = on_created {
+            on_created(&receiver);
+        }
+        receiver.consumer().wait_until_ready(deadline).await?;
+        Ok(receiver)
+    }
+
+    /// Connects, and starts the consumer's tasks. While it waits for Redis, `obstacle` has the last error.
+    async fn create(mut self, obstacle: &mut String) -> Result<Receiver, StartError> {
         let group = GroupKey::new(self.stream.clone(), self.group.clone())?;
         self.options.core.concurrency = self.concurrency.unwrap_or(1);
         self.validate()?;
@@ -601,7 +640,7 @@ impl ConsumerBuilder {
         let runtime = IoRuntime::start("rsc-consumer")?;
         // This only starts the lookups, so that they run beside those for Redis.
         coordinator.resolve().now_or_never();
-        let is_connected = self.connect(&redis, &group).await?;
+        let is_connected = self.connect(&redis, &group, obstacle).await?;
         let use_xackdel = (self.options.ack_mode != AckMode::Xack).into();
         self.options.core.consumer_group.clone_from(&self.group);
         self.options.core.group_hash = group_hash(&settings, &group);
@@ -707,7 +746,12 @@ impl ConsumerBuilder {
     }
 
     /// Connects, and checks that Redis is new enough for the ack mode. Returns whether it is reachable.
-    async fn connect(&self, redis: &Redis, group: &GroupKey) -> Result<bool, StartError> {
+    async fn connect(
+        &self,
+        redis: &Redis,
+        group: &GroupKey,
+        obstacle: &mut String,
+    ) -> Result<bool, StartError> {
         let command = "XACKDEL";
         let mut has_warned = false;
         let is_supported = loop {
@@ -726,6 +770,7 @@ impl ConsumerBuilder {
                     if !std::mem::replace(&mut has_warned, true) {
                         log!(warn, group, command, %error, "waiting for Redis to check for a required command");
                     }
+                    *obstacle = error.to_string();
                     tokio::time::sleep(DETECTION_RETRY_DELAY).await;
                 }
             }

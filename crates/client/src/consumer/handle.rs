@@ -7,12 +7,11 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use rsc_consumer_core::{BatchLimits, Callback, ConsumerCore, Phase, SessionEnd, SessionStatus};
+use rsc_protocol::FencingToken;
 use rsc_protocol::keys::shard_key;
-use rsc_protocol::{FencingToken, Status};
 use rsc_redis::IoRuntime;
-use thiserror::Error;
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::{sleep, timeout, timeout_at};
 
 use super::context::Context;
 use super::health::{self, Health, MemberHealth};
@@ -23,7 +22,8 @@ use super::runtime::callbacks::{self, RebalanceListener};
 use super::runtime::delivery::{self, Delivery};
 use super::runtime::member::{Member, Suspension};
 use super::runtime::process::SharedProcess;
-use crate::error::{OtherDeployment, RequestError};
+use crate::error::{MemberRejected, RequestError, StartError};
+use crate::readiness::StartDeadline;
 use crate::state::Termination;
 use crate::transport::coordinator::CoordinatorClient;
 use crate::transport::will::WillConnector;
@@ -105,6 +105,13 @@ impl Receiver {
         call::receive(&self.0.member().driver, max).await
     }
 
+    /// Waits until more than `count` calls have been [replaced](super::CallControl::is_replaced) in all.
+    #[doc(hidden)]
+    pub async fn replaced_calls_exceed(&self, count: u64) {
+        let mut replaced_calls = self.0.member().driver.replaced_calls.subscribe();
+        let _ = replaced_calls.wait_for(|replaced| *replaced > count).await;
+    }
+
     /// Returns the consumer, for stopping it or checking its health.
     ///
     /// Settle all deliveries before awaiting [`Consumer::stop`], which waits for them.
@@ -128,46 +135,6 @@ pub struct StopReport {
     /// Whether the coordinator has not confirmed that the consumer left. If so, its remaining shards may
     /// be reassigned only after it times out.
     pub unconfirmed: bool,
-}
-
-/// Why a consumer has ended although the application did not stop it.
-#[derive(Clone, Debug, Error)]
-#[non_exhaustive]
-pub enum MemberRejected {
-    /// The heartbeat is invalid or its protocol version is unsupported.
-    #[error("the coordinator rejected consumer {member_id}: {}: {reason}", status.as_str())]
-    Protocol {
-        /// The consumer's ID.
-        member_id: String,
-        /// `INVALID_REQUEST` or `UNSUPPORTED_PROTOCOL`.
-        status: Status,
-        /// The reason given by the coordinator.
-        reason: String,
-    },
-    /// The credentials are missing or invalid, and cannot be renewed.
-    #[error("consumer {member_id} stopped: {cause}")]
-    Credentials {
-        /// The consumer's ID.
-        member_id: String,
-        /// The coordinator's response.
-        cause: RequestError,
-    },
-    /// The consumer's Redis is not the coordinator's. It has handled no message from there.
-    #[error("consumer {member_id} stopped: {cause}")]
-    OtherDeployment {
-        /// The consumer's ID.
-        member_id: String,
-        /// How the two differ.
-        cause: OtherDeployment,
-    },
-    /// A background task has panicked, or its runtime has ended.
-    #[error("consumer {member_id} stopped: its {task} task has panicked or was cancelled")]
-    TaskFailed {
-        /// The consumer's ID.
-        member_id: String,
-        /// The task's name, such as `heartbeat`.
-        task: &'static str,
-    },
 }
 
 impl Consumer {
@@ -197,6 +164,24 @@ impl Consumer {
 
     pub(super) fn member(&self) -> &Arc<Member> {
         &self.0.member
+    }
+
+    /// Waits until a new consumer is ready, or has been stopped.
+    pub(super) async fn wait_until_ready(&self, deadline: StartDeadline) -> Result<(), StartError> {
+        let context = &self.member().context;
+        tokio::select! {
+            biased;
+            _ = self.member().terminated() => {}
+            ready = deadline.wait(|| self.member_health().not_ready_reason()) => {
+                ready?;
+                // Without an answer, the watchdog repeats this. After a failure, it stops the consumer.
+                let _ = timeout_at(deadline.0, context.deployment.verify(&context.redis)).await;
+                if context.deployment.failure().is_none() {
+                    return Ok(());
+                }
+            }
+        }
+        Ok(self.terminated().await?)
     }
 
     /// Returns the consumer's ID.
@@ -273,11 +258,14 @@ impl Consumer {
     /// The consumer leaves when that ends, unless it has been dropped by then. With `handoff_wait`, the
     /// handler keeps only its key, for up to the rebalance timeout.
     ///
-    /// A handler or callback may call this directly, but not through a task that it awaits. The
-    /// shutdown does not wait for that caller, and a handler's message stays pending.
+    /// In one of the consumer's own handlers or callbacks, this only starts the shutdown, which waits for that
+    /// caller too. The report is then `unconfirmed`. A task that the caller spawns must use
+    /// [`begin_stop`](Self::begin_stop) instead.
     pub async fn stop(&self) -> StopReport {
-        callbacks::detach();
         self.begin_stop();
+        if callbacks::is_called_by(&self.member().driver) {
+            return StopReport { unconfirmed: true, ..StopReport::default() };
+        }
         // Use the background runtime, whose timers fire even if every application thread is
         // blocked. The set aborts the task if this future is dropped.
         let mut task = JoinSet::new();

@@ -49,7 +49,7 @@ macro_rules! log {
 // `rsc-consumer-core` makes every decision. From the bottom up: `entries` parses replies; `options`, `lease`,
 // `message`, `metrics` and `context` are what the runtime shares; `incarnation` identifies this run;
 // `failure_log` limits the log; `permissions` and `io` talk to Redis; `runtime` drives the core; `health`,
-// `handle`, `builder` and `message_builder` are the API.
+// `handle`, `builder`, `message_builder` and `testing` are the API.
 mod builder;
 mod context;
 mod entries;
@@ -66,12 +66,14 @@ mod metrics;
 mod options;
 mod permissions;
 mod runtime;
+#[doc(hidden)]
+pub mod testing;
 
 #[doc(inline)]
 pub use rsc_consumer_core::Order;
 
 pub use self::builder::{ConsumerBuilder, DEFAULT_CONCURRENCY};
-pub use self::handle::{Consumer, MemberRejected, Receiver, Shard, StopReport};
+pub use self::handle::{Consumer, Receiver, Shard, StopReport};
 pub use self::health::{FailingMessage, Health, MemberHealth, ShardHealth};
 pub use self::message::{BoxError, Declined, DecodeError, Message, Permanent};
 pub use self::message_builder::MessageBuilder;
@@ -80,3 +82,4 @@ pub use self::options::AckMode;
 pub use self::runtime::call::{Call, CallControl};
 pub use self::runtime::callbacks::Interrupted;
 pub use self::runtime::delivery::{Delivery, ShardLost};
+pub use crate::error::MemberRejected;

@@ -70,7 +70,8 @@ pub use factory::ProducerFactory;
 pub use health::Health;
 pub use message::{Message, Published};
 
-use crate::error::RequestError;
+use crate::error::{RequestError, StartError};
+use crate::readiness::StartDeadline;
 use shared::Shared;
 
 /// Publishes messages to the shards of one stream.
@@ -156,6 +157,16 @@ impl Producer {
     #[must_use]
     pub fn health(&self) -> Health {
         self.0.shared.health()
+    }
+
+    /// Waits until the producer is [ready](Health::not_ready_reason) or closed.
+    ///
+    /// # Errors
+    /// Fails with the reason after 10 s.
+    #[doc(hidden)]
+    pub async fn wait_until_ready(&self) -> Result<(), StartError> {
+        let not_ready_reason = || Some(self.health()).filter(|health| !health.is_closed)?.not_ready_reason();
+        StartDeadline::from_now().wait(not_ready_reason).await
     }
 
     /// Waits until the coordinator rejects credentials that cannot be renewed, or turns out to use

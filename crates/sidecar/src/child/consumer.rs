@@ -25,6 +25,7 @@ pub(super) struct Control {
     pub(super) may_outlive_parent: bool,
     parent: Arc<Parent>,
     consumer: OnceLock<Consumer>,
+    has_start_ended: watch::Sender<bool>,
     is_stopping: watch::Sender<bool>,
     /// The number of calls whose cancellation the parent has failed to pass on.
     blocked_calls: Mutex<u32>,
@@ -36,6 +37,7 @@ impl Control {
             may_outlive_parent,
             parent,
             consumer: OnceLock::new(),
+            has_start_ended: watch::Sender::default(),
             is_stopping: watch::Sender::default(),
             blocked_calls: Mutex::new(0),
         }
@@ -53,8 +55,8 @@ impl Control {
         }
     }
 
-    pub(super) fn is_stopping(&self) -> bool {
-        *self.is_stopping.borrow()
+    pub(super) async fn start_ended(&self) {
+        let _ = self.has_start_ended.subscribe().wait_for(|has_ended| *has_ended).await;
     }
 
     pub(super) fn stop(&self) {
@@ -107,6 +109,10 @@ pub(super) async fn run(
     let (alive, mut workers_ended) = mpsc::channel(1);
     let handler = Arc::new(Handler { client: id, control: Arc::clone(&control), _alive: alive });
     let handle = move |messages, call_control| Arc::clone(&handler).handle(messages, call_control);
+    let own_control = Arc::clone(&control);
+    let builder = builder.on_created(move |receiver| {
+        own_control.consumer.get_or_init(|| receiver.consumer().clone());
+    });
     let starting = async {
         match batches {
             Some(Batches { max_messages, per_key }) => {
@@ -119,14 +125,18 @@ pub(super) async fn run(
             }
         }
     };
-    let consumer = tokio::select! {
+    let started = tokio::select! {
         biased;
-        started = starting => match started {
-            Ok(consumer) => control.consumer.get_or_init(|| consumer),
-            Err(error) => return reply(Err(error.into())),
-        },
-        () = control.stopping() => return reply(Ok(Value::Null)),
+        started = starting => started.map(drop),
+        () = control.stopping() => Ok(()),
     };
+    let (Ok(()), Some(consumer)) = (&started, control.consumer.get()) else {
+        flush_log().await;
+        reply(started.map(|()| Value::Null).map_err(Into::into));
+        control.has_start_ended.send_replace(true);
+        return;
+    };
+    control.has_start_ended.send_replace(true);
     control.follow_parent();
     let ended = tokio::select! {
         () = control.stopping() => Ok(()),

@@ -52,7 +52,7 @@ pub(super) struct Hello {
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase", rename_all_fields = "camelCase")]
 pub(super) enum Request {
-    /// Runs a consumer. The reply comes when it has stopped.
+    /// Runs a consumer. The reply comes when it has stopped, or has failed to start.
     Consume { id: u64, group: String, batches: Option<Batches>, settings: Settings },
     /// Starts a producer.
     Produce { id: u64, settings: Settings },
@@ -66,7 +66,7 @@ pub(super) enum Request {
     Stop { client: u64 },
     /// Asks why a client is not ready.
     Health { id: u64, client: u64 },
-    /// Waits until a new client is ready or stopped, and fails if that takes too long.
+    /// Waits until the start of a client has ended. A consumer's failure comes earlier, as the reply to `Consume`.
     Ready { id: u64, client: u64 },
     /// Asks a question of a test helper.
     Inspect(Inspection),
@@ -217,6 +217,9 @@ impl From<UsageError> for Failure {
 
 impl From<StartError> for Failure {
     fn from(error: StartError) -> Self {
+        if let StartError::Terminated(cause) = error {
+            return cause.into();
+        }
         let error = start_error(error);
         let class = match error.downcast_ref() {
             None | Some(StartError::InvalidName(_) | StartError::RedisSettings(_)) => "ConfigError",

@@ -36,7 +36,7 @@ use tokio::net::UnixStream;
 use tokio::net::unix::pipe;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
 use self::consumer::Control;
 use self::frames::{Batches, Event, Failure, Greeting, Hello, Publish, Request};
@@ -56,9 +56,6 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 /// about it arrives, which may be at the debug level.
 const LOG_FILTER: &str = "warn,rsc_client=debug,rsc_redis=debug";
 const READ_BUFFER_BYTES: usize = 64 << 10;
-/// How long a new client may take to reach its servers and to find its stream.
-const READY_TIMEOUT: Duration = Duration::from_secs(10);
-const READY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 type Input = Box<dyn AsyncRead + Send + Unpin>;
 
@@ -250,14 +247,12 @@ impl Clients {
     }
 
     async fn wait_until_ready(self, id: u64) -> Result<Value, Failure> {
-        let deadline = Instant::now() + READY_TIMEOUT;
-        while let Some(reason) = self.not_ready_reason(id) {
-            match self.get(id) {
-                None => break,
-                Some((Client::Consumer(control), _)) if control.is_stopping() => break,
-                Some(_) if Instant::now() < deadline => sleep(READY_POLL_INTERVAL).await,
-                Some(_) => return Err(Failure::new("StartError", format!("failed to start: {reason}"))),
+        match self.get(id) {
+            Some((Client::Consumer(control), _)) => control.start_ended().await,
+            Some((Client::Producer(producer), names)) => {
+                producer.wait_until_ready().await.map_err(|error| Failure::from(error).renamed(&names))?;
             }
+            Some((Client::Group(_), _)) | None => {}
         }
         Ok(Value::Null)
     }
@@ -303,9 +298,7 @@ impl Child {
             Request::Ready { id, client } => {
                 self.reply_later(id, self.clients.clone().wait_until_ready(client))
             }
-            Request::Inspect(inspection) => self.reply_later(inspection.id, async {
-                inspection.run().await.map_err(|error| Failure::new("RscError", error))
-            }),
+            Request::Inspect(inspection) => self.reply_later(inspection.id, inspection.run()),
             Request::Pong { at } => self.note_pong(at),
             Request::Metrics { id } => self.parent.reply(id, Ok(self.metrics.render().into())),
             Request::Aborted { call } => self.parent.confirm_abort(call),
@@ -406,11 +399,16 @@ impl Child {
         }
     }
 
-    fn stop(&self, client: u64) {
+    fn stop(&mut self, client: u64) {
         match self.clients.get(client) {
-            Some((Client::Consumer(control), _)) => control.stop(),
-            Some(_) | None => self.clients.remove(client),
+            Some((Client::Consumer(control), _)) => return control.stop(),
+            // This ends a wait until it is ready.
+            Some((Client::Producer(producer), _)) => {
+                self.requests.spawn(async move { producer.close().await });
+            }
+            Some((Client::Group(_), _)) | None => {}
         }
+        self.clients.remove(client);
     }
 
     /// Counts the running calls as crashed, and releases all shards.

@@ -1,30 +1,15 @@
 //! Answers the questions of the parents' test helpers, from a single Redis that belongs to the test.
 
+use std::time::Duration;
+
 use rsc_client::consumer::Message;
+use rsc_client::consumer::testing::{NotConsumed, wait_until_consumed};
 use rsc_protocol::envelope::{self, dead_letter};
 use rsc_protocol::monitoring::EntryId;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::frames::Delivery;
-
-/// One script, because a handler may publish to a shard that has already been checked.
-const IS_CONSUMED: &str = r"
-local function get(list, name)
-  for i = 1, #list, 2 do if list[i] == name then return list[i + 1] end end
-end
-for _, key in ipairs(redis.call('KEYS', '*')) do
-  if key:match('^(.*):%d+$') == ARGV[1] and redis.call('TYPE', key).ok == 'stream' then
-    local consumed = '0-0'
-    for _, group in ipairs(redis.call('XINFO', 'GROUPS', key)) do
-      if get(group, 'name') == ARGV[2] then
-        consumed = get(group, 'pending') == 0 and get(group, 'last-delivered-id')
-      end
-    end
-    if consumed ~= get(redis.call('XINFO', 'STREAM', key), 'last-generated-id') then return 0 end
-  end
-end
-return 1";
+use super::frames::{Delivery, Failure};
 
 type Fields = Vec<(Vec<u8>, Vec<u8>)>;
 
@@ -41,30 +26,37 @@ pub(super) struct Inspection {
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 enum Question {
-    /// Whether the group has acknowledged or dead-lettered every message.
-    IsConsumed,
+    /// Waits for up to this many milliseconds. The answer is `null`, or the text of the timeout.
+    WaitUntilConsumed(u64),
     /// All dead letters of the group, oldest first.
     DeadLetters,
 }
 
 impl Inspection {
-    pub(super) async fn run(self) -> redis::RedisResult<Value> {
-        let Inspection { redis, stream, group, question, .. } = self;
-        let mut connection = redis::Client::open(redis)?.get_multiplexed_async_connection().await?;
-        match question {
-            Question::IsConsumed => {
-                let mut command = redis::cmd("EVAL");
-                command.arg(IS_CONSUMED).arg(0).arg(stream).arg(group);
-                Ok(command.query_async::<bool>(&mut connection).await?.into())
+    pub(super) async fn run(self) -> Result<Value, Failure> {
+        let Question::WaitUntilConsumed(timeout) = self.question else {
+            return self.dead_letters().await.map_err(|error| Failure::new("RscError", error));
+        };
+        match wait_until_consumed(&self.redis, &self.stream, &self.group, Duration::from_millis(timeout))
+            .await
+        {
+            Ok(()) => Ok(Value::Null),
+            Err(NotConsumed::TimedOut(text)) => Ok(text.into()),
+            Err(error @ (NotConsumed::UnknownStream(_) | NotConsumed::UnknownGroup { .. })) => {
+                Err(Failure::new("RejectedError", error))
             }
-            Question::DeadLetters => {
-                let mut command = redis::cmd("XRANGE");
-                command.arg(format!("{stream}:{group}:dlq")).arg("-").arg("+");
-                let entries: Vec<(String, Fields)> = command.query_async(&mut connection).await?;
-                let messages = entries.iter().filter_map(|(_, fields)| original_message(&stream, fields));
-                Ok(messages.map(|message| json!(Delivery::new(&message))).collect())
-            }
+            Err(error) => Err(Failure::new("RscError", error)),
         }
+    }
+
+    async fn dead_letters(self) -> redis::RedisResult<Value> {
+        let Inspection { redis, stream, group, .. } = self;
+        let mut connection = redis::Client::open(redis)?.get_multiplexed_async_connection().await?;
+        let mut command = redis::cmd("XRANGE");
+        command.arg(format!("{stream}:{group}:dlq")).arg("-").arg("+");
+        let entries: Vec<(String, Fields)> = command.query_async(&mut connection).await?;
+        let messages = entries.iter().filter_map(|(_, fields)| original_message(&stream, fields));
+        Ok(messages.map(|message| json!(Delivery::new(&message))).collect())
     }
 }
 

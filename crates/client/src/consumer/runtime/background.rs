@@ -138,7 +138,7 @@ async fn invoke(member: &Member, shard: &ShardIo, event: Callback, cancelled: on
     let Some(callback) = (member.listener)(event, &shard.lease) else { return };
     let group = &member.context.group;
     let shard = &shard.lease.stream_key;
-    let mut task = member.context.application.spawn(run_isolated(callback));
+    let mut task = member.context.application.spawn(run_isolated(Arc::clone(&member.driver), callback));
     tokio::select! {
         result = &mut task => if let Ok(Err(Interrupted::Panicked(panic))) = result {
             log!(error, group, shard, ?event, panic, "callback panicked");

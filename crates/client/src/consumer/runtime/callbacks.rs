@@ -1,4 +1,4 @@
-//! Runs application code, isolating the consumer from its panics and from calls to `stop`.
+//! Runs application code, isolating the consumer from its panics.
 
 use std::any::Any;
 use std::future::poll_fn;
@@ -12,9 +12,9 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use rsc_consumer_core::{Callback, Cancellation};
 use thiserror::Error;
-use tokio::sync::Notify;
 
 use super::call::Call;
+use super::driver::Driver;
 use crate::consumer::lease::ShardLease;
 use crate::consumer::message::{BoxError, chain};
 
@@ -34,9 +34,6 @@ pub enum Interrupted {
     /// It exceeded this time limit, which is a failure.
     #[error("{}", Cancellation::TimedOut(*.0))]
     TimedOut(Duration),
-    /// It stopped the consumer. The delivery is counted, but is not a failure.
-    #[error("detached after calling `Consumer::stop`")]
-    Detached,
     /// It was cancelled. The delivery is counted, but is not a failure.
     #[error("{}", Cancellation::LeaseEnded)]
     Cancelled,
@@ -60,34 +57,28 @@ impl From<Cancellation> for Interrupted {
 }
 
 tokio::task_local! {
-    /// Set while a handler or callback runs.
-    static DETACH: Arc<Notify>;
+    /// The consumer whose handler or callback is running.
+    static CALLER: Arc<Driver>;
 }
 
-/// Awaits application code. If it calls [`detach`], it continues as an independent task.
-pub(super) async fn run_isolated<T: Send + 'static>(
-    future: impl Future<Output = T> + Send + 'static,
+/// Awaits a handler or callback of the consumer with this `driver`.
+pub(super) async fn run_isolated<T>(
+    driver: Arc<Driver>,
+    future: impl Future<Output = T>,
 ) -> Result<T, Interrupted> {
-    let detached = Arc::new(Notify::new());
-    let mut future = DETACH.scope(Arc::clone(&detached), AssertUnwindSafe(future).catch_unwind()).boxed();
-    tokio::select! {
-        biased;
-        result = &mut future => result.map_err(|panic| Interrupted::Panicked(panic_message(&*panic))),
-        () = detached.notified() => {
-            tokio::spawn(future);
-            Err(Interrupted::Detached)
-        }
-    }
+    let result = CALLER.scope(driver, AssertUnwindSafe(future).catch_unwind()).await;
+    result.map_err(|panic| Interrupted::Panicked(panic_message(&*panic)))
 }
 
 /// Runs a handler, and drops its future if its call is cancelled.
 ///
 /// If it returns no result, the error is an [`Interrupted`].
 pub(super) async fn run_until_cancelled(
+    driver: &Arc<Driver>,
     call: &Call,
     future: impl Future<Output = Result<(), BoxError>> + Send + 'static,
 ) -> Result<(), BoxError> {
-    let mut future = pin!(run_isolated(future));
+    let mut future = pin!(run_isolated(Arc::clone(driver), future));
     let mut interrupted = pin!(call.control().cancelled());
     let result = poll_fn(|cx| {
         // Check before every poll. After a process pause, a new owner may already be handling this
@@ -114,11 +105,9 @@ pub(super) fn error_chain(error: &BoxError) -> String {
     text
 }
 
-/// Stops the consumer from waiting for the current handler or callback, if called from one.
-///
-/// Without this, a handler that awaits `Consumer::stop` would wait for itself.
-pub(crate) fn detach() {
-    let _ = DETACH.try_with(|detached| detached.notify_one());
+/// Returns whether the running code is a handler or callback of the consumer with this `driver`.
+pub(crate) fn is_called_by(driver: &Arc<Driver>) -> bool {
+    CALLER.try_with(|caller| Arc::ptr_eq(caller, driver)).unwrap_or(false)
 }
 
 fn panic_message(panic: &(dyn Any + Send)) -> String {

@@ -102,7 +102,7 @@ pub(super) fn outcome_of(result: Result<(), BoxError>) -> Outcome {
     let text = error_chain(&error).into();
     let kind = match error.downcast_ref::<Interrupted>() {
         // The core ignores the outcome of a call that a request has really cancelled.
-        Some(Interrupted::Cancelled | Interrupted::CancelledOnRequest | Interrupted::Detached) => {
+        Some(Interrupted::Cancelled | Interrupted::CancelledOnRequest) => {
             return Outcome::Interrupted(text);
         }
         Some(Interrupted::Crashed(_)) => return Outcome::Crashed(text),

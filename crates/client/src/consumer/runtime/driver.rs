@@ -30,6 +30,8 @@ pub(crate) struct Driver {
     state: Mutex<State>,
     /// Wakes the handlers that wait for messages.
     pub(super) has_work: Notify,
+    /// The number of calls whose handlers the core has replaced.
+    pub(crate) replaced_calls: watch::Sender<u64>,
     /// Changes when a session or a handoff ends.
     endings: watch::Sender<()>,
     jobs: UnboundedSender<Job>,
@@ -81,6 +83,7 @@ impl Driver {
             process,
             state: Mutex::new(state),
             has_work: Notify::new(),
+            replaced_calls: watch::Sender::new(0),
             endings,
             jobs,
             commands,
@@ -230,7 +233,12 @@ impl Driver {
                     }
                 }
             }
-            Action::ReplaceHandler(call) => state.calls.get(&call).into_iter().for_each(CallControl::replace),
+            Action::ReplaceHandler(call) => {
+                if let Some(control) = state.calls.get(&call) {
+                    control.replace();
+                    self.replaced_calls.send_modify(|count| *count += 1);
+                }
+            }
 
             Action::Report { .. } => {}
         }

@@ -204,6 +204,8 @@ impl<'a> HeartbeatLoop<'a> {
         sent_at: Duration,
         response: HeartbeatResponse,
     ) -> Event {
+        // This comes first, because a start that sees the heartbeat succeed goes on to check the deployment.
+        self.context.deployment.expect(&self.context.redis, response.deployment.as_ref());
         let renews_lease =
             matches!(response.status, Status::Ok | Status::SyncMetadata | Status::RevokePending);
         let mut status = self.member.status.lock();
@@ -219,7 +221,6 @@ impl<'a> HeartbeatLoop<'a> {
         }
         self.context.redis.set_lease(self.membership.lease);
         self.context.wait_replicas.store(response.wait_replicas, Ordering::Relaxed);
-        self.context.deployment.expect(&self.context.redis, response.deployment.as_ref());
         self.log_reason(request, &response);
         if self.logged_error.take().is_some() {
             log!(info, self.context.group, consumer = self.member.id(), "heartbeats recovered");

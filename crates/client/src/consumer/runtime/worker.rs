@@ -19,7 +19,7 @@ pub(crate) async fn run(driver: Arc<Driver>, handler: Handler<Message>) {
         let span = span_of(&message);
         let handler = Arc::clone(&handler);
         let handling = async move { handler(message).await }.instrument(span);
-        let result = run_until_cancelled(&call, handling).await;
+        let result = run_until_cancelled(&driver, &call, handling).await;
         call.end(result);
     }
 }
@@ -31,7 +31,7 @@ pub(crate) async fn run_batches(driver: Arc<Driver>, max: usize, handler: Handle
         let span = span_of_batch(&messages);
         let handler = Arc::clone(&handler);
         let handling = async move { handler(messages).await }.instrument(span);
-        let result = run_until_cancelled(&call, handling).await;
+        let result = run_until_cancelled(&driver, &call, handling).await;
         call.end(result);
     }
 }
@@ -54,8 +54,8 @@ pub(crate) fn spawn_unstoppable(
             };
             let control = call.control().clone();
             let own_handler = Arc::clone(&handler);
-            let mut handling =
-                pin!(run_isolated(async move { own_handler((messages, control)).await }.instrument(span)));
+            let handling = async move { own_handler((messages, control)).await }.instrument(span);
+            let mut handling = pin!(run_isolated(Arc::clone(&member.driver), handling));
             let mut is_replaced = false;
             let result = tokio::select! {
                 biased;
