@@ -192,6 +192,7 @@ class AsyncConsumer(BaseConsumer[Result]):
     async def _receive(
         self, limit: int, in_order: bool, timeout: float, owner: int
     ) -> list[Delivery]:
+        await self.start()
         deadline = time.monotonic() + timeout
         while True:
             # Yield before taking messages, so that a cancellation here has none to put back.

@@ -244,6 +244,7 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
         self._order = order
         # The batches of replaced handlers, for the health report. Some may have returned since.
         self._replaced: list[_native.Batch] = []
+        self._replaced_count = 0
         self._deliveries = weakref.WeakValueDictionary[int, Delivery]()
         # What `run` raises after the drain, such as a handler's `SystemExit`.
         self._fatal: BaseException | None = None
@@ -331,6 +332,7 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
 
     def _note_replaced(self, batch: _native.Batch) -> None:
         self._replaced = [*self._overdue_batches(), batch]
+        self._replaced_count += 1
 
     def _callers_batches(self) -> list[_native.Batch]:
         """Returns the batches of the deliveries that the calling thread or task has to settle."""

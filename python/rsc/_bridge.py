@@ -25,7 +25,9 @@ T = TypeVar("T")
 Event: TypeAlias = tuple[str, int, list[tuple[str, str]]]
 
 # A signal that is delivered to another thread does not interrupt the main thread's wait.
-_SIGNAL_INTERVAL = 0.25
+SIGNAL_INTERVAL = 0.25
+# How many waiters are woken before they get a chance to run.
+_WAKEUPS_PER_TURN = 16
 
 
 class _DirectWakeup:
@@ -34,7 +36,7 @@ class _DirectWakeup:
     def __init__(self, fd: int) -> None:
         self.lock = threading.Lock()
         self.socket = socket.socket(fileno=fd)
-        self.socket.settimeout(_SIGNAL_INTERVAL)
+        self.socket.settimeout(SIGNAL_INTERVAL)
 
     def __del__(self) -> None:
         # The Rust layer owns the descriptor.
@@ -109,7 +111,11 @@ def _listen(fd: int, action: Callable[[], None]) -> None:
 
 def _wake() -> None:
     waiters = _state().waiters
-    for operation_id in _native.take_woken():
+    for index, operation_id in enumerate(_native.take_woken()):
+        if index and index % _WAKEUPS_PER_TURN == 0:
+            # Each thread that waits for the GIL polls for it. If many consumers stop at once, their
+            # threads would leave no CPU time for the one that has it.
+            time.sleep(0)
         if wake := waiters.pop(operation_id, None):
             # The waiter's event loop may be closed.
             with contextlib.suppress(RuntimeError):
@@ -120,20 +126,31 @@ def wait(operation: _native.Operation[object], timeout: float = float("inf")) ->
     """Blocks until the operation is done, and returns `False` on a timeout."""
     if operation.poll():
         return True
-    # A `__del__` method can get here after the thread that wakes waiters has ended.
-    interval = 0.001 if sys.is_finalizing() else _SIGNAL_INTERVAL
+    interval = _longest_sleep()
     deadline, done = time.monotonic() + timeout, threading.Lock()
     done.acquire()
     waiters = _state().waiters
     try:
-        waiters[operation.id] = done.release
-        while not operation.poll():
+        while True:
+            # A wakeup removes the entry, even if the operation is not done yet.
+            waiters[operation.id] = done.release
+            if operation.poll():
+                return True
             if (remaining := deadline - time.monotonic()) <= 0:
                 return False
             done.acquire(timeout=min(remaining, interval))
-        return True
     finally:
         waiters.pop(operation.id, None)
+
+
+def _longest_sleep() -> float:
+    """Returns how long the current thread may wait for a wakeup."""
+    # A `__del__` method can get here after the thread that wakes waiters has ended.
+    if sys.is_finalizing():
+        return 0.001
+    # Thousands of idle handler threads that woke up regularly would compete for the GIL.
+    is_main_thread = threading.get_ident() == threading.main_thread().ident
+    return SIGNAL_INTERVAL if is_main_thread else threading.TIMEOUT_MAX
 
 
 async def wait_async(operation: _native.Operation[object], timeout: float | None = None) -> bool:

@@ -36,13 +36,14 @@ class Consumer(BaseConsumer[None]):
     _is_async = False
 
     def start(self) -> None:
-        """Starts to join the group, and keeps retrying if a server is unreachable.
+        """Waits until the consumer has found its group in Redis, and has joined it.
 
-        With `ack_mode="xackdel"`, it first waits for Redis to answer.
+        `with`, `run` and `receive` do this too. After it, the consumer waits through outages.
 
         Raises:
-            ConfigError, StartError: The settings cannot work, or a server does not answer at
-                its default address.
+            ConfigError: The settings cannot work.
+            StartError: The consumer is not ready after 10 s, or Redis rejects its settings.
+            RejectedError: The coordinator permanently rejected the consumer.
         """
         _bridge.result(self._open().started())
 
@@ -65,6 +66,7 @@ class Consumer(BaseConsumer[None]):
             handle_signals: Whether to apply `stop_on_signals`.
 
         Raises:
+            StartError: See `start`.
             RejectedError: The coordinator permanently rejected the consumer.
             Error: A background task of the consumer has failed.
         """
@@ -104,7 +106,11 @@ class Consumer(BaseConsumer[None]):
         Unsettled deliveries have different keys, so they can be processed in parallel. With
         `in_order`, the list can repeat a key and must be processed in order.
 
+        `timeout` counts from the end of the consumer's start. An empty list does not prove that the
+        stream is empty: its messages may belong to other consumers, or wait for a retry.
+
         Raises:
+            StartError: See `start`.
             ClosedError: The consumer is stopping.
             RejectedError: The coordinator permanently rejected the consumer.
         """
@@ -112,7 +118,9 @@ class Consumer(BaseConsumer[None]):
             check.count("max_messages", max_messages),
             check.instance("in_order", in_order, bool),
         )
-        deadline = time.monotonic() + self._receive_timeout(timeout)
+        seconds = self._receive_timeout(timeout)
+        self.start()
+        deadline = time.monotonic() + seconds
         while True:
             operation = self._open().receive(*limits)
             try:
@@ -193,12 +201,16 @@ class Consumer(BaseConsumer[None]):
         with stop_on_signals(*[self] if signals else []):
             native = self._open()
             try:
+                # The threads of many consumers would take CPU time from their starts.
+                _bridge.wait(native.started())
                 workers = [start_worker(index) for index in range(plan.concurrency)]
                 stopped = native.stopped()
-                while not _bridge.wait(stopped, base.CHECK_INTERVAL):
+                while _bridge.result(native.replaced_calls_exceed(self._replaced_count)):
                     for index, worker in enumerate(workers):
                         if (batch := worker.batch) and batch.is_replaced():
                             replace_worker(index, batch)
+                    _bridge.wait(stopped, base.CHECK_INTERVAL)
+                _bridge.wait(stopped)
             except BaseException:
                 self.close()
                 raise

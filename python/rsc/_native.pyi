@@ -20,6 +20,7 @@ __all__ = [
     "read_metrics",
     "take_logs",
     "take_woken",
+    "wait_until_consumed",
     "wakeup_sockets",
 ]
 
@@ -38,6 +39,11 @@ def take_logs() -> tuple[list[tuple[str, int, list[tuple[str, str]]]], int]:
 
 def read_metrics() -> list[tuple[str, str, list[tuple[str, list[tuple[str, str]], float]]]]:
     """Returns the name, type and samples of each series. A sample is a suffix, labels and value."""
+
+def wait_until_consumed(
+    redis_url: str, stream: str, group: str, seconds: float
+) -> Operation[str | None]:
+    """Gives `None` once the group has consumed the stream, or else the text of the timeout."""
 
 @final
 class Operation(Generic[_T_co]):
@@ -138,6 +144,9 @@ class Consumer:
         self, max: int, concurrency: int, per_key: bool
     ) -> Operation[list[Batch]]:
         """Gives at most one batch, to which `handler_timeout` applies."""
+
+    def replaced_calls_exceed(self, count: int) -> Operation[bool]:
+        """Waits until `is_replaced` has held for more batches. Gives `False` after the stop."""
 
     def calls_available(self) -> Operation[bool]:
         """Gives `False` once the consumer has stopped."""

@@ -7,7 +7,7 @@ from typing import Any, TypeVar
 from . import _bridge
 from . import _checks as check
 from ._async_consumer import AsyncConsumer, Result
-from ._base_consumer import CHECK_INTERVAL, BaseConsumer, StopReport
+from ._base_consumer import BaseConsumer, StopReport
 from ._consumer import Consumer
 from ._signals import stop_on_signals
 
@@ -24,7 +24,7 @@ def run_all(
     """Runs each consumer with its handler, as `Consumer.run` does, until all have stopped.
 
     A failing handler affects only its own stream. If `run` raises for one consumer, the others stop
-    gracefully, and then the error is raised.
+    gracefully, and then the error is raised. Each consumer has its own `concurrency` threads.
 
     Args:
         max_messages: If given, the handlers get batches, as in `Consumer.run_batches`.
@@ -50,9 +50,8 @@ def run_all(
         try:
             threads = [_bridge.spawn("rsc-run", run, consumer) for consumer in handlers]
             for thread in threads:
-                # A signal that is delivered to another thread does not interrupt `join`.
                 while thread.is_alive():
-                    thread.join(CHECK_INTERVAL)
+                    thread.join(_bridge.SIGNAL_INTERVAL)
         except BaseException:
             _stop_all(handlers)
             for consumer in handlers:

@@ -9,7 +9,6 @@ import contextlib
 import inspect
 import json
 import os
-import threading
 import time
 import urllib.error
 import urllib.request
@@ -18,7 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Self, TypeVar
 from urllib.parse import quote
 
-from . import _bridge, _resp
+from . import _bridge, _native, _resp
 from . import _checks as check
 from ._async_consumer import AsyncConsumer
 from ._base_consumer import BaseConsumer, error_observers
@@ -50,30 +49,6 @@ _STOP_TIMEOUT = 2
 _METADATA = RESERVED_NAMES.union(
     [b"rsc-stream", b"rsc-id", b"rsc-deliveries", b"rsc-group", b"rsc-error", b"rsc-field-key"]
 )
-
-# One script, because a handler may publish to a shard that has already been checked.
-_IS_CONSUMED = """
-local function to_table(list)
-    local result = {}
-    for i = 1, #list, 2 do result[list[i]] = list[i + 1] end
-    return result
-end
-local function is_consumed(key)
-    local last_id = to_table(redis.call('XINFO', 'STREAM', key))['last-generated-id']
-    for _, fields in ipairs(redis.call('XINFO', 'GROUPS', key)) do
-        local group = to_table(fields)
-        if group.name == ARGV[2] then
-            return group.pending == 0 and group['last-delivered-id'] == last_id
-        end
-    end
-    return last_id == '0-0'
-end
-for _, key in ipairs(redis.call('KEYS', '*')) do
-    local is_shard = key:match('^(.*):%d+$') == ARGV[1] and redis.call('TYPE', key).ok == 'stream'
-    if is_shard and not is_consumed(key) then return 0 end
-end
-return 1
-"""
 
 
 class Deployment:
@@ -157,8 +132,9 @@ class Deployment:
         data = json.dumps({**body, "requestedBy": "rsc.testing", "reason": "test"}).encode()
         url = f"{self.coordinator_url}/coord/v1/{path}"
         request = urllib.request.Request(url, data, {"Content-Type": "application/json"})
+        without_proxies = urllib.request.build_opener(urllib.request.ProxyHandler({}))
         try:
-            _send(request)
+            without_proxies.open(request, timeout=_REQUEST_TIMEOUT).close()
         except urllib.error.HTTPError as error:
             with error:
                 raise RejectedError(f"failed to create {path}: {error.read().decode()}") from None
@@ -283,8 +259,7 @@ class Stream:
 
     def is_consumed(self) -> bool:
         """Returns whether the group has acknowledged or dead-lettered every message."""
-        url = self._deployment.redis_url
-        return bool(_resp.call(url, "EVAL", _IS_CONSUMED, "0", self.name, self.group))
+        return _bridge.result(self._start_wait(0)) is None
 
     def wait_until_consumed(self, timeout: Duration = 10) -> Any:
         """Waits until `is_consumed`, for consumers that run in another task, thread or process.
@@ -292,13 +267,14 @@ class Stream:
         In async code, await the result. Elsewhere, the call blocks.
 
         Raises:
-            TimeoutError: Messages are left after `timeout` seconds. It quotes the last error of the
-                group's handlers. If that was raised in this process, it is also the cause.
+            TimeoutError: Messages are left after `timeout` seconds. It names the waiting keys and
+                their last errors. A handler's last exception in this process is its cause.
+            RejectedError: The stream or the group does not exist.
         """
-        check.seconds("timeout", timeout)
+        wait = self._start_wait(timeout)
         if _is_in_event_loop():
-            return self._wait_until_consumed_async(timeout)
-        _raise_if_error(self._wait(timeout, lambda: False))
+            return self._finish_wait_async(wait)
+        _raise_if_error(self._to_error(_bridge.result(wait)))
         return None
 
     def dead_letters(self) -> list[Message]:
@@ -315,62 +291,42 @@ class Stream:
         self._deployment._clients.append(client)
         return client
 
+    def _start_wait(self, timeout: Duration) -> _native.Operation[str | None]:
+        seconds = check.seconds("timeout", timeout)
+        with _bridge.starting():
+            url = self._deployment.redis_url
+            return _native.wait_until_consumed(url, self.name, self.group, seconds)
+
+    async def _finish_wait_async(self, wait: _native.Operation[str | None]) -> None:
+        _raise_if_error(self._to_error(await _bridge.result_async(wait)))
+
     def _stop_when_consumed(
         self, consumer: BaseConsumer[Any], timeout: Duration
     ) -> TimeoutError | None:
+        """Returns the error, because asyncio drops the cause of one that another thread raises."""
         try:
-            return self._wait(timeout, lambda: consumer._is_stopping)
+            wait = self._start_wait(timeout)
+            while not _bridge.wait(wait, _POLL_INTERVAL):
+                if consumer._is_stopping:
+                    wait.cancel()
+                    return self._to_error(None)
+            return self._to_error(wait.result())
         finally:
             consumer.stop()
 
-    async def _wait_until_consumed_async(self, timeout: Duration) -> None:
-        cancelled = threading.Event()
-        try:
-            _raise_if_error(await asyncio.to_thread(self._wait, timeout, cancelled.is_set))
-        finally:
-            cancelled.set()
-
-    def _wait(self, timeout: Duration, is_cancelled: Callable[[], bool]) -> TimeoutError | None:
-        """Returns the error, because asyncio drops the cause of one that another thread raises."""
-        seconds = check.seconds("timeout", timeout)
-        deadline = time.monotonic() + seconds
-        while not is_cancelled() and not self.is_consumed():
-            if time.monotonic() > deadline:
-                return self._timeout_error(seconds)
-            time.sleep(_POLL_INTERVAL)
-        # A later wait must not report an error that a retry has overcome.
-        self._deployment._errors.pop(GroupName(self.name, self.group), None)
-        return None
-
-    def _timeout_error(self, seconds: float) -> TimeoutError:
-        summary = f"group {self.group} has not consumed stream {self.name} after {seconds:g} s"
-        cause = self._deployment._errors.get(GroupName(self.name, self.group))
-        failure = self._reported_failure() if cause is None else describe(cause)
-        if failure is None:
-            error = TimeoutError(summary)
-            error.add_note("hint: no handler has failed; check that a consumer is running")
-            return error
-        error = TimeoutError(f"{summary}; its handler failed with {failure}")
+    def _to_error(self, timeout_text: str | None) -> TimeoutError | None:
+        name = GroupName(self.name, self.group)
+        if timeout_text is None:
+            # A later wait must not report an error that a retry has overcome.
+            self._deployment._errors.pop(name, None)
+            return None
+        cause = self._deployment._errors.get(name)
+        if cause is None:
+            return TimeoutError(timeout_text)
+        error = TimeoutError(f"{timeout_text}\nits handler failed with {describe(cause)}")
         error.add_note("hint: a failing message is retried until retry_for has passed")
         error.__cause__ = cause
         return error
-
-    def _reported_failure(self) -> str | None:
-        """Asks the coordinator, which knows the failures in other processes after a second."""
-        path = f"streams/{quote(self.name, safe='')}/groups/{quote(self.group, safe='')}/pending"
-        url = f"{self._deployment.coordinator_url}/coord/v1/monitoring/{path}"
-        try:
-            keys = _send(urllib.request.Request(url))["keys"]
-        except OSError:
-            return None
-        return next((key["lastError"] for key in keys if key.get("lastError")), None)
-
-
-def _send(request: urllib.request.Request) -> Any:
-    """Returns the JSON of the response."""
-    without_proxies = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-    with without_proxies.open(request, timeout=_REQUEST_TIMEOUT) as response:
-        return json.load(response)
 
 
 def _raise_if_error(error: BaseException | None) -> None:

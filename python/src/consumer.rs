@@ -1,7 +1,7 @@
 //! The consumer, on the client's pull API.
 
 use std::future::ready;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use pyo3::prelude::*;
@@ -114,11 +114,15 @@ impl Consumer {
         let forwarded = calls.clone();
         // The builder draws the member ID. On this thread, forked siblings would draw the same one.
         let start = move |stop: StopSignal| async move {
-            // Subscribing can wait for Redis indefinitely.
+            let created = Arc::new(OnceLock::new());
+            let own_created = Arc::clone(&created);
+            let builder = settings.builder(&forwarded).on_created(move |receiver| {
+                own_created.get_or_init(|| receiver.clone());
+            });
             tokio::select! {
                 biased;
-                receiver = settings.builder(&forwarded).subscribe() => receiver.map(Some),
-                () = stop.wait() => Ok(None),
+                receiver = builder.subscribe() => receiver.map(Some),
+                () = stop.wait() => Ok(created.get().cloned()),
             }
         };
         let lifecycle = Lifecycle::spawn(process, start, move |receiver, stop| async move {
@@ -145,7 +149,8 @@ impl Consumer {
 
     fn started(&self) -> Result<Operation, Failure> {
         let mut lifecycle = self.lifecycle.get()?.clone();
-        Ok(Operation::spawn(self.lifecycle.process, async move { Ok(lifecycle.started().await?.is_some()) }))
+        let started = async move { Ok(lifecycle.started().await?.is_some()) };
+        Ok(Operation::poll_or_spawn(self.lifecycle.process, started))
     }
 
     fn receive(&self, max: usize, in_order: bool) -> Result<Operation, Failure> {
@@ -161,6 +166,18 @@ impl Consumer {
             let call = receiver.receive_call(max, concurrency, per_key).await?;
             Some(vec![Work::Handler(call)])
         })
+    }
+
+    fn replaced_calls_exceed(&self, count: u64) -> Result<Operation, Failure> {
+        let mut lifecycle = self.lifecycle.get()?.clone();
+        Ok(Operation::spawn(self.lifecycle.process, async move {
+            let Ok(Some(receiver)) = lifecycle.started().await else { return Ok(false) };
+            tokio::select! {
+                biased;
+                _ = lifecycle.stopped() => Ok(false),
+                () = receiver.replaced_calls_exceed(count) => Ok(true),
+            }
+        }))
     }
 
     fn calls_available(&self) -> Result<Operation, Failure> {

@@ -49,6 +49,7 @@ impl From<Failure> for PyErr {
 impl From<StartError> for Failure {
     fn from(error: StartError) -> Self {
         let class = match &error {
+            StartError::Terminated(cause) => return cause.clone().into(),
             StartError::InvalidSetting { .. }
             | StartError::InvalidName(_)
             | StartError::CoordinatorUrl(_)

@@ -23,6 +23,7 @@ mod operation;
 mod process;
 mod producer;
 mod settings;
+mod testing;
 mod validity;
 
 /// Messages are allocated on one thread and freed on another, which is slow with glibc's allocator.
@@ -53,6 +54,8 @@ mod _native {
     use crate::process::wakeup_sockets;
     #[pymodule_export]
     use crate::producer::Producer;
+    #[pymodule_export]
+    use crate::testing::wait_until_consumed;
 
     #[pymodule_export]
     const VERSION: &str = env!("CARGO_PKG_VERSION");

@@ -19,6 +19,7 @@ import rsc
 IS_ASYNC = sys.argv[1] == "async"
 calls = itertools.count()
 output = threading.Lock()
+consumer: Any = None
 
 
 def log(**line: object) -> None:
@@ -62,6 +63,10 @@ def follow_action(message: rsc.Message) -> Iterator[bool]:
             raise RuntimeError("out of stock \ud800")
 
 
+def closes(messages: list[rsc.Message]) -> bool:
+    return any("closes" in json.loads(it.fields.get("action", "{}")) for it in messages)
+
+
 @contextlib.contextmanager
 def logged(messages: list[rsc.Message]) -> Iterator[dict[str, object]]:
     ended: dict[str, object] = {"call": next(calls), "end": "returned"}
@@ -83,6 +88,8 @@ def handle(messages: list[rsc.Message]) -> None:
                 ended["end"] = "cancelled"
                 if not is_stubborn:
                     return
+        if closes(messages):
+            consumer.close()
 
 
 async def handle_async(messages: list[rsc.Message]) -> None:
@@ -94,10 +101,13 @@ async def handle_async(messages: list[rsc.Message]) -> None:
                 ended["end"] = "cancelled"
                 if not is_stubborn:
                     raise
+        if closes(messages):
+            await consumer.close()
 
 
-def consume(options: Any, batches: Any) -> object:
-    consumer: Any = (rsc.AsyncConsumer if IS_ASYNC else rsc.Consumer)("orders", "g", **options)
+def consume(group: str, options: Any, batches: Any) -> object:
+    global consumer
+    consumer = (rsc.AsyncConsumer if IS_ASYNC else rsc.Consumer)("orders", group, **options)
     if batches:
         handler = handle_async if IS_ASYNC else handle
         per_key = batches.get("perKey", False)
@@ -148,12 +158,13 @@ def execute(command: Any) -> object:
         options[name] = value / 1000 if name.endswith(("timeout", "delay", "wait")) else value
     try:
         if command["command"] == "consume":
-            return consume(options, command.get("batches"))
+            return consume(command.get("group", "g"), options, command.get("batches"))
         return (publish if command["command"] == "publish" else call_group)(command, options)
     except rsc.BatchPublishError as error:
         results = [type(it).__name__ if isinstance(it, Exception) else None for it in error.results]
         return {"results": results}
     except rsc.Error as error:
+        log(error=str(error))
         return {"class": type(error).__name__, "isRetryable": getattr(error, "is_retryable", False)}
 
 

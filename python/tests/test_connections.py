@@ -1,9 +1,11 @@
 """Authentication, TLS, Sentinel and Cluster, against real servers."""
 
+import asyncio
 import json
 import os
 import ssl
 import subprocess
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from http.client import HTTPSConnection
 from typing import Any
@@ -11,7 +13,7 @@ from typing import Any
 import pytest
 from redis import Redis
 from servers import RSC, Servers, environment, free_port, wait_until
-from support import Stream, number
+from support import Stream, in_thread, number
 
 import rsc
 
@@ -155,18 +157,39 @@ def test_stops_while_waiting_for_redis(caplog: pytest.LogCaptureFixture) -> None
         assert not running.result().drained
 
 
-def test_is_ready_only_with_the_redis_that_has_its_stream(servers: Servers, stream: Stream) -> None:
-    def reasons(*clients: rsc.Consumer | rsc.Producer) -> set[str | None]:
-        return {client.health().not_ready_reason for client in clients}
+def test_every_way_to_start_fails_with_the_reason(stream: Stream) -> None:
+    def consumer() -> rsc.Consumer:
+        return rsc.Consumer(stream.name, "misspelt", **stream.urls)
 
+    def async_consumer() -> rsc.AsyncConsumer:
+        return rsc.AsyncConsumer(stream.name, "misspelt", **stream.urls)
+
+    starts: list[Callable[[], object]] = [
+        lambda: consumer().__enter__(),
+        lambda: consumer().receive(timeout=0.1),
+        lambda: list(consumer()),
+        lambda: rsc.run_all({stream.consumer(): print, consumer(): print}),
+        lambda: asyncio.run(async_consumer().__aenter__()),
+        lambda: asyncio.run(async_consumer().receive(timeout=0.1)),
+        lambda: asyncio.run(async_consumer().__anext__()),
+        lambda: asyncio.run(
+            rsc.async_run_all({stream.async_consumer(): print, async_consumer(): print})
+        ),
+    ]
+    for started in list(map(in_thread, starts)):
+        with pytest.raises(rsc.StartError, match="group misspelt does not exist"):
+            started.result(60)
+
+
+def test_is_ready_only_with_the_redis_that_has_its_stream(servers: Servers, stream: Stream) -> None:
     for port in free_port(), servers.redis():
-        wrong = f"redis://127.0.0.1:{port}"
-        with stream.consumer(redis=wrong) as consumer, stream.producer(redis=wrong) as producer:
-            assert None not in reasons(consumer, producer)
-            assert not consumer.health().is_ready and not producer.health().is_ready
+        with stream.producer(redis=f"redis://127.0.0.1:{port}") as producer:
+            assert not producer.health().is_ready
     with stream.consumer() as consumer, stream.producer() as producer:
-        wait_until(lambda: consumer.health().is_ready and producer.health().is_ready)
-    assert None not in reasons(consumer, producer, stream.consumer(), stream.producer())
+        assert consumer.health().is_ready
+        wait_until(lambda: producer.health().is_ready)
+    for client in consumer, producer, stream.consumer(), stream.producer():
+        assert client.health().not_ready_reason is not None
 
 
 def test_sentinel(servers: Servers) -> None:

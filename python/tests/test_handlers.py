@@ -6,9 +6,11 @@ import ctypes
 import functools
 import logging
 import math
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -198,6 +200,23 @@ def test_replaces_a_hung_handler_once_a_thread_can_be_started(
         wait_until(lambda: "a" in hanging.calls)
         hanging.resume.set()
         wait_until(stream.is_consumed)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+def test_idle_threads_sleep(stream: Stream) -> None:
+    stream.publish("a")
+    earlier_threads = set(threading.enumerate())
+
+    def sleeps_for_a_second() -> bool:
+        threads = set(threading.enumerate()) - earlier_threads
+        files = [Path(f"/proc/self/task/{thread.native_id}/status") for thread in threads]
+        before = [file.read_text().partition("voluntary_ctxt")[2] for file in files]
+        time.sleep(1)
+        return before == [file.read_text().partition("voluntary_ctxt")[2] for file in files]
+
+    with running(stream.consumer(), lambda _: None):
+        wait_until(stream.is_consumed)
+        wait_until(sleeps_for_a_second)
 
 
 def test_cancelled_error_of_a_handler_is_a_failure(stream: Stream) -> None:

@@ -87,6 +87,15 @@ def test_second_ctrl_c_does_not_wait_for_the_handler(
     assert stream.pending() == 1 and stream.has_left("m")
 
 
+@pytest.mark.parametrize("api", ["sync", "async"])
+def test_ctrl_c_ends_the_wait_of_a_start(servers: Servers, stream: Stream, api: str) -> None:
+    source = PROGRAMS[api].replace("*ARGS", "STREAM, 'misspelt'")
+    program = Program.start(servers, stream, PRELUDE + source)
+    program.wait_for("group misspelt does not exist")
+    program.process.send_signal(signal.SIGINT)
+    assert "StartError" not in program.finish(-signal.SIGINT)
+
+
 def test_second_ctrl_c_while_the_event_loop_resumes_a_handler(
     servers: Servers, stream: Stream
 ) -> None:

@@ -12,7 +12,7 @@ from servers import REDIS_SERVER, ROOT, RSC, Servers, is_listening, wait_until
 from support import Program
 
 import rsc
-from rsc.testing import Deployment
+from rsc.testing import Deployment, Stream
 
 ENVIRONMENT_TEST = """
 def test_connects_by_default(rsc_deployment):
@@ -163,7 +163,19 @@ def test_reports_the_error_of_a_handler_in_another_process(
             stream.wait_until_consumed(0.1)
         return str(raised.value)
 
-    wait_until(lambda: "failed with TypeError: int()" in timeout_text())
+    wait_until(lambda: 'key "a": 1 message, last error: TypeError: int()' in timeout_text())
+
+
+def test_names_unread_keys_and_misspelt_names(deployment: Deployment) -> None:
+    stream = deployment.create_stream("spelt", "billing")
+    for key in "aab":
+        stream.publish(key, 0)
+    with pytest.raises(TimeoutError, match=r'key "a": 2 messages, not read.*\n.*key "b": 1 '):
+        stream.wait_until_consumed(0)
+    with pytest.raises(rsc.RejectedError, match="stream spelled does not exist"):
+        Stream(deployment, "spelled", "billing").wait_until_consumed()
+    with pytest.raises(rsc.RejectedError, match="whose groups are: billing"):
+        Stream(deployment, "spelt", "biling").is_consumed()
 
 
 def test_ignores_a_key_that_is_only_named_like_a_shard(deployment: Deployment) -> None:
