@@ -1,6 +1,6 @@
 /// <reference lib="esnext.disposable" preserve="true" />
 
-import { AsyncResource } from "node:async_hooks";
+import { AsyncLocalStorage, AsyncResource } from "node:async_hooks";
 
 import { causesOf, describe } from "./causes.js";
 import { ClosedError, ConfigError, Declined, Permanent } from "./errors.js";
@@ -17,6 +17,9 @@ export const DEFAULT_MAX_MESSAGES = 100;
 const MAX_ERROR_LENGTH = 4_096;
 /** How often a key looks whether a handler of a former sidecar has returned. */
 const ORPHAN_CHECK_MS = 500;
+
+/** The call of a handler that the running code belongs to. Work that it has started can outlive it. */
+const currentCall = new AsyncLocalStorage<{ consumer: object; hasEnded: boolean }>();
 
 /** Returning acknowledges the message. Throwing is a failure; see also `Permanent` and `Declined`. */
 export type Handler<T = unknown> = (message: Message<T>) => unknown;
@@ -80,7 +83,7 @@ export class Consumer<T = unknown> implements AsyncDisposable {
    *
    * Once the consumer has joined, it outlasts outages of Redis and of the coordinators.
    *
-   * @throws `ConfigError` for an invalid option, `StartError` if the consumer has not joined after 10 s,
+   * @throws `ConfigError` for an invalid option, `StartError` if the consumer is not ready after 10 s,
    * `RejectedError` if the coordinator rejects it, and `SidecarError` if the child process dies.
    */
   async run(handler: Handler<T>, options: RunOptions = {}): Promise<StopReport> {
@@ -116,9 +119,15 @@ export class Consumer<T = unknown> implements AsyncDisposable {
     this.#client?.sidecar.send("stop", { client: this.#client.id });
   }
 
-  /** Stops the consumer, and waits until it has finished its handlers and released its shards. */
+  /**
+   * Stops the consumer, and waits until it has finished its handlers and released its shards.
+   *
+   * In one of its own handlers, it does not wait.
+   */
   async close(): Promise<void> {
     this.stop();
+    const call = currentCall.getStore();
+    if (call?.consumer === this && !call.hasEnded) return;
     // `run` reports the error.
     await this.#running?.catch(() => {});
   }
@@ -166,14 +175,9 @@ export class Consumer<T = unknown> implements AsyncDisposable {
     const sidecar = Sidecar.acquire(log);
     const id = sidecar.nextId();
     this.#client = { sidecar, id };
-    const stopped = sidecar.request<StopReport | null>("consume", { id, group, batches, settings }, receiver);
     try {
-      await Promise.race([stopped, sidecar.waitUntilReady(id)]);
-      return (await stopped) ?? noShards;
-    } catch (error) {
-      this.stop();
-      await stopped.catch(() => {});
-      throw error;
+      const request = { id, group, batches, settings };
+      return (await sidecar.request<StopReport | null>("consume", request, receiver)) ?? noShards;
     } finally {
       this.#client = undefined;
       await sidecar.release(log);
@@ -194,9 +198,10 @@ export class Consumer<T = unknown> implements AsyncDisposable {
     );
     if (!endCall) return { declined: ORPHAN_CHECK_MS };
     const span = startProcessSpan(log, handled);
+    const call = { consumer: this, hasEnded: false };
     return span.activate(async () => {
       try {
-        await handler(handled);
+        await currentCall.run(call, handler, handled);
         return "done";
       } catch (error) {
         const outcome = outcomeOf(error);
@@ -208,6 +213,7 @@ export class Consumer<T = unknown> implements AsyncDisposable {
         if (!signal.aborted) log.rememberFailure(messages, text, error);
         return outcome;
       } finally {
+        call.hasEnded = true;
         span.end();
         endCall();
       }

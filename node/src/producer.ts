@@ -77,7 +77,7 @@ export class Producer<T = unknown> implements AsyncDisposable {
   async start(): Promise<void> {
     const { started, sidecar, id } = this.#open();
     await started;
-    await sidecar.waitUntilReady(id).catch((error: unknown) => {
+    await sidecar.request("ready", { id: sidecar.nextId(), client: id }).catch((error: unknown) => {
       // `close` may have ended the child before its reply.
       if (!this.#isClosed) throw error;
     });

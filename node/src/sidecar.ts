@@ -152,11 +152,6 @@ export class Sidecar {
     return this.request("metrics", { id: this.nextId() });
   }
 
-  /** Waits until a new client is ready or stopped. After 10 s, it rejects with the reason. */
-  waitUntilReady(client: number): Promise<void> {
-    return this.request("ready", { id: this.nextId(), client });
-  }
-
   /** Gives up one {@link acquire}. After the last one, it waits for the child to exit. */
   async release(log: ClientLog): Promise<void> {
     this.#clients -= 1;

@@ -2,8 +2,6 @@
 
 // Test helpers for any test runner: a message for unit tests, and a private Redis and coordinator.
 
-import { setTimeout as sleep } from "node:timers/promises";
-
 import { type BatchHandler, Consumer, DEFAULT_MAX_MESSAGES, type Handler } from "./consumer.js";
 import { Declined, RejectedError, RscError } from "./errors.js";
 import { Group } from "./group.js";
@@ -21,8 +19,6 @@ import {
 } from "./settings.js";
 import { Sidecar } from "./sidecar.js";
 import type { Duration } from "./types.js";
-
-const POLL_MS = 10;
 
 const PROPERTIES = [
   "signal",
@@ -189,7 +185,7 @@ class Stream<T = unknown> {
     return this.#producer.publish(key, data, options);
   }
 
-  /** Runs a new consumer until {@link isConsumed}. At the `timeout` (10 s), it throws the last failure. */
+  /** Runs a new consumer until {@link isConsumed}. At the `timeout` (10 s), it names the waiting keys. */
   consume(handler: Handler<T>, options: ConsumeOptions = {}): Promise<void> {
     const handleList = ([message]: Message<T>[]) => handler(message!);
     return this.#consume(handleList, 1, options, (consumer, handle) => {
@@ -209,38 +205,36 @@ class Stream<T = unknown> {
   }
 
   /** Returns whether the group has acknowledged or dead-lettered every message. */
-  isConsumed(): Promise<boolean> {
-    return this.#withSidecar((sidecar) => this.#inspect<boolean>(sidecar, "isConsumed"));
+  async isConsumed(): Promise<boolean> {
+    return (await this.#wait(0)) === null;
   }
 
-  /** Waits until {@link isConsumed}, for a consumer that the application runs. Throws at the `timeout`. */
+  /**
+   * Waits until {@link isConsumed}, for a consumer that the application runs. At the `timeout`, it throws an
+   * error that names the waiting keys and their last errors.
+   */
   async waitUntilConsumed(timeout: Duration = "10s"): Promise<void> {
-    if (!(await this.#wait(timeout, () => false))) throw this.#timeoutError(timeout, undefined);
+    const timeoutText = await this.#wait(checkDuration("timeout", timeout));
+    if (timeoutText !== null) throw new RscError(timeoutText);
   }
 
   /** Returns the group's dead letters, oldest first, with their `deliveryCount` and `lastError`. */
   async deadLetters(): Promise<Message<T>[]> {
-    const deliveries = await this.#withSidecar((sidecar) =>
-      this.#inspect<Delivery[]>(sidecar, "deadLetters"),
-    );
+    const deliveries = await this.#inspect<Delivery[]>("deadLetters");
     return deliveries.map((delivery) => decode<T>(delivery, new AbortController()));
   }
 
-  #inspect<Answer>(sidecar: Sidecar, question: string): Promise<Answer> {
-    const { name: stream, group } = this;
-    return sidecar.request("inspect", {
-      id: sidecar.nextId(),
-      redis: this.#servers.urls.redis,
-      stream,
-      group,
-      question,
-    });
+  /** Resolves to `null` once the stream is consumed, or else to the text of the timeout. */
+  #wait(milliseconds: number): Promise<string | null> {
+    return this.#inspect({ waitUntilConsumed: Math.ceil(Math.min(milliseconds, Number.MAX_SAFE_INTEGER)) });
   }
 
-  async #withSidecar<Result>(use: (sidecar: Sidecar) => Promise<Result>): Promise<Result> {
+  async #inspect<Answer>(question: unknown): Promise<Answer> {
     const log = new ClientLog(undefined, this.name);
     const sidecar = Sidecar.acquire(log);
-    return use(sidecar).finally(() => sidecar.release(log));
+    const { name: stream, group } = this;
+    const request = { id: sidecar.nextId(), redis: this.#servers.urls.redis, stream, group, question };
+    return sidecar.request<Answer>("inspect", request).finally(() => sidecar.release(log));
   }
 
   /** `run` starts the consumer with a handler that wraps `handler`. */
@@ -251,6 +245,8 @@ class Stream<T = unknown> {
     run: (consumer: Consumer<T>, handler: BatchHandler<T>) => Promise<unknown>,
   ): Promise<void> {
     if (typeof repeat !== "boolean") throw new TypeError("repeat must be a boolean");
+    const milliseconds = checkDuration("timeout", timeout);
+    const consumer = this.consumer(consumerOptions);
     const repeater = new Repeater<T>();
     let failure: unknown;
     const handle: BatchHandler<T> = async (messages) => {
@@ -261,33 +257,19 @@ class Stream<T = unknown> {
       } catch (error) {
         if (!(error instanceof Declined)) failure = error;
         throw error;
+      } finally {
+        if (repeater.error) consumer.stop();
       }
     };
-    const consumer = this.consumer(consumerOptions);
-    let isRunning = true;
-    const running = run(consumer, handle).finally(() => (isRunning = false));
-    const hasEnded = () => !isRunning || repeater.error !== undefined;
-    const consumed = this.#wait(timeout, hasEnded).finally(() => consumer.close());
-    const [, isConsumed] = await Promise.all([running, consumed]);
+    const stopped = run(consumer, handle).then(() => `the consumer of stream ${this.name} has stopped early`);
+    const timeoutText = await Promise.race([this.#wait(milliseconds), stopped]).finally(() =>
+      consumer.close(),
+    );
+    await stopped;
     if (repeater.error) throw repeater.error;
-    if (!isConsumed) throw this.#timeoutError(timeout, failure);
-  }
-
-  async #wait(timeout: Duration, isCancelled: () => boolean): Promise<boolean> {
-    const deadline = performance.now() + checkDuration("timeout", timeout);
-    return this.#withSidecar(async (sidecar) => {
-      while (!isCancelled() && performance.now() < deadline) {
-        if (await this.#inspect(sidecar, "isConsumed")) return true;
-        await sleep(POLL_MS);
-      }
-      return false;
-    });
-  }
-
-  #timeoutError(timeout: Duration, cause: unknown): RscError {
-    const summary = `group ${this.group} has not consumed stream ${this.name} after ${timeout}`;
-    if (cause === undefined) return new RscError(summary);
-    return new RscError(`${summary}; its handler failed with ${String(cause)}`, { cause });
+    if (timeoutText === null) return;
+    if (failure === undefined) throw new RscError(timeoutText);
+    throw new RscError(`${timeoutText}\nits handler failed with ${String(failure)}`, { cause: failure });
   }
 }
 

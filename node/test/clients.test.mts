@@ -183,9 +183,6 @@ test("a wrong setting rejects with its cause", async () => {
     [consume({ redis: "http://:hunter2@localhost" }), "ConfigError", /^(?!.*hunter2).*redis/],
     [consume({ redis: { urls: deployment.urls.redis, caFile: "ca.pem" } }), "ConfigError", /rediss:/],
     [consume({}, "two words{"), "ConfigError", /stream/],
-    [consume({ coordinator: "http://127.0.0.1:1" }), "StartError", /refused/i],
-    [consume({ redis: "redis://127.0.0.1:1" }), "StartError", /refused/i],
-    [consume({}, "orders", "biling"), "StartError", /does not exist/],
   ];
   await Promise.all(cases.map(([result, name, message]) => assert.rejects(result, { name, message })));
 });

@@ -10,6 +10,7 @@ const log = (line: object) => console.log(JSON.stringify(line));
 const encode = (bytes: Uint8Array) => Buffer.from(bytes).toString("base64");
 const decode = (text: string) => Buffer.from(text, "base64");
 let calls = 0;
+let consumer: rsc.Consumer;
 
 function mapValues<T, U>(
   values: Record<string, T>,
@@ -32,10 +33,11 @@ function describe({ id, keyBytes, data, fields, deliveryCount, lastError, tracep
 
 async function followAction(message: rsc.Message): Promise<void> {
   const action = "action" in message.fields ? JSON.parse(message.text("action")) : {};
-  const { waitMs = 0, gate = "", times = Infinity, isStubborn, outcome } = action;
+  const { waitMs = 0, gate = "", times = Infinity, isStubborn, closes, outcome } = action;
   const isDue = () => message.deliveryCount <= times && !existsSync(gate);
   const deadline = performance.now() + waitMs;
   while (isDue() && performance.now() < deadline && (isStubborn || !message.signal.aborted)) await sleep(20);
+  if (closes) await consumer.close();
   if (!isDue() || !outcome) return;
   if (outcome === "permanent") throw new Error("cannot bill", { cause: new rsc.Permanent("no account") });
   throw outcome === "declined" ? new rsc.Declined("300ms") : new Error("out of stock \ud800");
@@ -59,7 +61,7 @@ async function execute(command: any): Promise<unknown> {
     /(timeout|delay|wait)$/i.test(name) ? `${value}ms` : value;
   const options = mapValues(command.options ?? {}, withUnit);
   if (command.command === "consume") {
-    const consumer = new rsc.Consumer(stream, group, options);
+    consumer = new rsc.Consumer(stream, group, options);
     const running = batches
       ? consumer.runBatches(handle, batches)
       : consumer.run((message) => handle([message]));
@@ -96,6 +98,7 @@ async function execute(command: any): Promise<unknown> {
 }
 
 function describeError(error: rsc.PublishError): object {
+  log({ error: error.message });
   if (!(error instanceof rsc.BatchPublishError))
     return { class: error.name, isRetryable: error.isRetryable ?? false };
   return { results: error.results.map((result) => (result instanceof Error ? result.name : null)) };

@@ -1,4 +1,4 @@
-// The option `repeat` of the test helpers.
+// The option `repeat` and the timeouts of the test helpers.
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
@@ -29,4 +29,13 @@ test("the failure of a repeated batch is thrown", async () => {
   const consumed = orders.consumeBatches(insert, { repeat: true, timeout: "60s" });
   await assert.rejects(consumed, /already handled: Permanent: duplicate row/);
   assert.deepEqual(await orders.deadLetters(), []);
+});
+
+test("a timeout names the waiting keys", async () => {
+  await using deployment = await Deployment.start();
+  const orders = await deployment.createStream("orders");
+  await orders.publish("a", 0);
+  await assert.rejects(orders.waitUntilConsumed("10ms"), /key "a": 1 message, not read/);
+  const consumed = orders.consume(() => assert.fail("out of stock"), { timeout: "3s" });
+  await assert.rejects(consumed, /key "a": 1 message.*out of stock/s);
 });
