@@ -114,6 +114,24 @@ class LifecycleTest {
                 });
     }
 
+    static class StopsItself {
+        @Autowired
+        ObjectProvider<RscListenerRegistry> registry;
+
+        @RscListener(stream = "orders", group = "g")
+        void bill(String order) {
+            registry.getObject().stop();
+        }
+    }
+
+    @Test
+    void listenerThatStopsTheListenersHasItsMessageAcknowledged() {
+        runner.withUserConfiguration(RscTestServers.class, StopsItself.class).run(context -> {
+            context.getBean(RscTemplate.class).publish("orders", "a", "order");
+            context.getBean(RscTestServers.class).waitUntilConsumed("orders", "g", Duration.ofMinutes(1));
+        });
+    }
+
     /** A restart by DevTools closes the context in the same way. */
     @Test
     void closingDrainsBeforeTheBeansCloseAndLeavesNoChild(CapturedOutput output) {

@@ -47,6 +47,10 @@ final class Call implements Runnable {
         return cancellation;
     }
 
+    synchronized boolean runsOnCurrentThread(RscConsumer.Receiver consumer) {
+        return receiver == consumer && thread == Thread.currentThread();
+    }
+
     /** Interrupts the handler, or keeps it from starting. Returns whether it is running. */
     synchronized boolean cancel(Cancellation reason) {
         if (cancellation == null) {

@@ -185,6 +185,12 @@ final class Child {
         return request(type, body).orTimeout(ANSWER_TIMEOUT.toMillis(), TimeUnit.MILLISECONDS);
     }
 
+    /** Returns whether the current thread is running a handler of this consumer. */
+    boolean isInHandler(long client) {
+        var receiver = receivers.get(client);
+        return calls.values().stream().anyMatch(call -> call.runsOnCurrentThread(receiver));
+    }
+
     /** Reports the end of a call, after which its key may go on. */
     void endCall(Call call, Object outcome) {
         // `close` must follow the outcomes, and must not wait for a call that has sent its own.

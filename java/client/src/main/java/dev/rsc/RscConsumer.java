@@ -9,7 +9,6 @@ import java.util.Locale;
 import java.util.Map;
 import java.util.Objects;
 import java.util.concurrent.CompletableFuture;
-import java.util.concurrent.ExecutionException;
 import java.util.concurrent.ThreadFactory;
 
 /**
@@ -74,19 +73,20 @@ public final class RscConsumer implements AutoCloseable {
      * @throws ChildProcessException if the child process has ended. Start a new consumer, or end the process.
      */
     public StopReport awaitTermination() throws InterruptedException {
-        try {
-            return termination.get();
-        } catch (ExecutionException failed) {
-            return Wire.await(termination);
-        }
+        return Wire.awaitInterruptibly(termination);
     }
 
-    /** Stops the consumer, and waits until its handlers have finished or {@code drainTimeout} has passed. */
+    /**
+     * Stops the consumer, and waits until its handlers have finished or {@code drainTimeout} has passed. In one of its
+     * own handlers, it does not wait.
+     */
     @Override
     public void close() {
         stop();
-        // A failure has been logged.
-        termination.exceptionally(error -> null).join();
+        if (!child.isInHandler(id)) {
+            // A failure has been logged.
+            termination.exceptionally(error -> null).join();
+        }
     }
 
     /** Returns whether the consumer has joined its group and still runs. A later outage does not change that. */
@@ -290,7 +290,7 @@ public final class RscConsumer implements AutoCloseable {
          * Joins the group, and then calls {@code handler} for each message until the consumer is stopped.
          *
          * @throws ConfigException for an invalid option
-         * @throws StartException if the consumer has not joined after 10 s
+         * @throws StartException if the consumer is not ready after 10 s
          * @throws RejectedException if the coordinator rejects it
          * @throws ChildProcessException if the {@code rsc} program cannot run
          */

@@ -14,6 +14,8 @@ import java.nio.file.Path;
 import java.time.Duration;
 import java.util.List;
 import java.util.Map;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.TimeUnit;
 
 /**
  * For tests: an empty Redis and a coordinator without authentication, on free loopback ports.
@@ -23,7 +25,6 @@ import java.util.Map;
  */
 public final class TestDeployment implements AutoCloseable {
     private static final int SHARDS = 4;
-    private static final Duration POLL_INTERVAL = Duration.ofMillis(10);
 
     private final Path program;
     private final Process servers;
@@ -90,17 +91,16 @@ public final class TestDeployment implements AutoCloseable {
     /**
      * Waits until the group has acknowledged or dead-lettered every message.
      *
-     * @throws AssertionError at the {@code timeout}
+     * @throws AssertionError at the {@code timeout}. It names the waiting keys and their last errors.
+     * @throws RejectedException if the stream or the group does not exist
      */
     public void waitUntilConsumed(String stream, String group, Duration timeout) throws InterruptedException {
-        var startedAt = System.nanoTime();
+        var question = Map.of("waitUntilConsumed", Math.max(0, TimeUnit.MILLISECONDS.convert(timeout)));
         var child = Child.acquire(program);
         try {
-            while (!inspect(child, stream, group, "isConsumed").asBoolean()) {
-                if (System.nanoTime() - startedAt > timeout.toNanos()) {
-                    throw new AssertionError("group %s has not consumed %s after %s".formatted(group, stream, timeout));
-                }
-                Thread.sleep(POLL_INTERVAL.toMillis());
+            var timeoutText = Wire.awaitInterruptibly(inspect(child, stream, group, question));
+            if (!timeoutText.isNull()) {
+                throw new AssertionError(timeoutText.asText());
             }
         } finally {
             child.release();
@@ -111,15 +111,15 @@ public final class TestDeployment implements AutoCloseable {
     public <T> List<Message<T>> deadLetters(String stream, String group, Class<T> payloadType, Codec codec) {
         var child = Child.acquire(program);
         try {
-            return Message.listOf(inspect(child, stream, group, "deadLetters"), codec, payloadType);
+            return Message.listOf(Wire.await(inspect(child, stream, group, "deadLetters")), codec, payloadType);
         } finally {
             child.release();
         }
     }
 
-    private JsonNode inspect(Child child, String stream, String group, String question) {
+    private CompletableFuture<JsonNode> inspect(Child child, String stream, String group, Object question) {
         var body = Map.of("redis", redisUrl, "stream", stream, "group", group, "question", question);
-        return Wire.await(child.request("inspect", body));
+        return child.request("inspect", body);
     }
 
     /** Stops the servers. Close the clients first. All data is lost. */

@@ -15,6 +15,7 @@ import java.util.List;
 import java.util.Map;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CompletionException;
+import java.util.concurrent.ExecutionException;
 
 /** The JSON lines that this process and its child exchange ({@code docs/internals/child-process.md}). */
 final class Wire {
@@ -95,6 +96,14 @@ final class Wire {
             case "PublishError", "ProducerClosedError" -> new PublishException(message, isRetryable);
             default -> new RscException(message);
         };
+    }
+
+    static <T> T awaitInterruptibly(CompletableFuture<T> result) throws InterruptedException {
+        try {
+            return result.get();
+        } catch (ExecutionException failed) {
+            return await(result);
+        }
     }
 
     /** Waits for a result. An interrupt does not end the wait, and stays set. */

@@ -135,6 +135,14 @@ class ClientTest {
     }
 
     @Test
+    void waitFailsForAMisspeltStreamAndNamesTheWaitingKeys() {
+        assertThrows(RejectedException.class, () -> deployment.waitUntilConsumed("misspelt", "g", DEADLINE));
+        producer.publish("a", new Order(1));
+        var error = assertThrows(AssertionError.class, () -> deployment.waitUntilConsumed(stream, "g", Duration.ZERO));
+        assertTrue(error.getMessage().contains("key \"a\": 1 message"), error.getMessage());
+    }
+
+    @Test
     void invalidPayloadIsAFailureThatDoesNotQuoteIt() throws InterruptedException {
         producer.publish("a", Map.of("amount", "secret"));
         try (var consumer = consumer().maxDeliveries(2).start(Order.class, Message::payload)) {

@@ -15,6 +15,7 @@ import java.util.Collections;
 import java.util.List;
 import java.util.Locale;
 import java.util.Map;
+import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.atomic.AtomicLong;
 import java.util.function.BooleanSupplier;
 import java.util.stream.Stream;
@@ -23,6 +24,7 @@ import java.util.stream.Stream;
 final class ConformanceWorker {
     private static final ObjectMapper JSON = new ObjectMapper();
     private static final AtomicLong CALLS = new AtomicLong();
+    private static final CompletableFuture<RscConsumer> CONSUMER = new CompletableFuture<>();
 
     private ConformanceWorker() {}
 
@@ -43,6 +45,7 @@ final class ConformanceWorker {
                 var classes = error.results().stream().map(result -> classOf(result.failure()));
                 log("reply", Map.of("results", classes.toList()));
             } catch (RscException error) {
+                log("error", error.getMessage());
                 var isRetryable = error instanceof PublishException publishing && publishing.isRetryable();
                 log("reply", Map.of("class", classOf(error), "isRetryable", isRetryable));
             }
@@ -83,12 +86,13 @@ final class ConformanceWorker {
     }
 
     private static void consume(JsonNode command) throws Exception {
-        var builder = configure(RscConsumer.builder("orders", "g"), command);
+        var builder = configure(RscConsumer.builder("orders", command.path("group").asText("g")), command);
         var batches = command.path("batches");
         var consumer = batches.isObject()
                 ? builder.startBatches(
                         JsonNode.class, JSON.convertValue(batches, Batches.class), ConformanceWorker::handle)
                 : builder.start(JsonNode.class, message -> handle(List.of(message)));
+        CONSUMER.complete(consumer);
         // The library's own hook stops the consumer. This one keeps the JVM until the report is printed.
         Runtime.getRuntime().addShutdownHook(new Thread(() -> {
             try {
@@ -131,6 +135,9 @@ final class ConformanceWorker {
                     break;
                 }
             }
+        }
+        if (action.has("closes")) {
+            CONSUMER.join().close();
         }
         return switch (isDue.getAsBoolean() ? action.path("outcome").asText() : "") {
             case "permanent" -> throw new IOException("cannot bill", new PermanentException("no account"));

@@ -38,6 +38,7 @@ public final class RscListenerRegistry implements SmartInitializingSingleton, Sm
 
     private final ConfigurableApplicationContext context;
     private final Clients clients;
+    private final ThreadLocal<Boolean> isInListener = ThreadLocal.withInitial(() -> false);
     private final List<Listener> listeners = new ArrayList<>();
     private final List<ListenerContainer> containers = new CopyOnWriteArrayList<>();
     private volatile boolean isRunning;
@@ -107,11 +108,19 @@ public final class RscListenerRegistry implements SmartInitializingSingleton, Sm
             builder.threadFactory(
                     new VirtualThreadTaskExecutor("rsc-" + listener.stream + "-").getVirtualThreadFactory());
         }
+        BatchHandler<Object> marked = messages -> {
+            isInListener.set(true);
+            try {
+                handler.handle(messages);
+            } finally {
+                isInListener.remove();
+            }
+        };
         if (listener.takesList) {
             var batches = new Batches(listener.options.maxMessages(), listener.options.perKey());
-            return builder.startBatches(listener.payloadType, batches, handler);
+            return builder.startBatches(listener.payloadType, batches, marked);
         }
-        return builder.<Object>start(listener.payloadType, message -> handler.handle(List.of(message)));
+        return builder.<Object>start(listener.payloadType, message -> marked.handle(List.of(message)));
     }
 
     private void warnIfDrainOutlastsShutdown(Listener listener) {
@@ -125,7 +134,7 @@ public final class RscListenerRegistry implements SmartInitializingSingleton, Sm
         }
     }
 
-    /** Stops all listeners at once, and waits for their drains. */
+    /** Stops all listeners at once, and waits for their drains. In a listener, it does not wait. */
     @Override
     public void stop() {
         beginStop().join();
@@ -140,7 +149,7 @@ public final class RscListenerRegistry implements SmartInitializingSingleton, Sm
         isRunning = false;
         var drains = containers.stream().map(ListenerContainer::stop).toArray(CompletableFuture<?>[]::new);
         containers.clear();
-        return CompletableFuture.allOf(drains);
+        return isInListener.get() ? CompletableFuture.completedFuture(null) : CompletableFuture.allOf(drains);
     }
 
     /** Stops the listeners of a context whose startup has failed in another bean. */
