@@ -1,6 +1,6 @@
 //! Clients with the coordinator of one deployment and the Redis of another (protocol: "Deployments").
 
-use rsc_client::consumer::MemberRejected;
+use rsc_client::consumer::{Consumer, MemberRejected};
 use rsc_client::producer::{Producer, PublishError};
 use rsc_client::{OtherDeployment, RequestError, StartError};
 use rsc_testkit::{Daemon, Proxy, RedisServer, Stream, wait_until};
@@ -30,10 +30,9 @@ async fn start_producer(daemon: &Daemon, redis_url: &str) -> Result<Producer, St
 /// Expects that clients of `daemon` stop without using `production`, and returns the consumer's reason.
 async fn expect_clients_to_stop(daemon: &Daemon, production: &RedisServer) -> OtherDeployment {
     add_message(production, 0, 1).await;
-    let log = EventLog::default();
-    let consumer =
-        consumer_builder(daemon, production, &log, "a").start(recording_handler(&log)).await.unwrap();
-    let Err(MemberRejected::OtherDeployment { cause, .. }) = consumer.terminated().await else {
+    let builder = Consumer::builder().coordinator(daemon.url()).redis(production.url());
+    let started = builder.stream("orders").group("g").subscribe().await;
+    let Err(StartError::Terminated(MemberRejected::OtherDeployment { cause, .. })) = started else {
         panic!("the consumer has not stopped for the deployment");
     };
     assert_eq!(read_count(production, 0).await, 0);

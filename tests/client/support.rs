@@ -110,6 +110,8 @@ pub(crate) fn consumer_builder_at(
         .member_id(id)
         // Most tests assert the order of all calls, or block the consumer with one of them.
         .concurrency(1)
+        // Many tests break a server before the first heartbeat. The conformance suite covers the wait.
+        .without_waiting_until_ready()
         .on_assigned(callback(|shard| ConsumerEvent::Assigned {
             member: shard.member_id().to_owned(),
             shard: shard.index(),

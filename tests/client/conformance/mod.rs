@@ -5,6 +5,7 @@
 
 mod consuming;
 mod fixture;
+mod lifecycle;
 mod operating;
 mod rust_worker;
 mod worker;
@@ -20,6 +21,8 @@ macro_rules! suite {
             use super::*;
 
             suite!(@tests [$(#[$attribute])?] $language,
+                lifecycle::start_waits_until_the_consumer_is_ready,
+                lifecycle::handler_can_close_its_own_consumer,
                 consuming::keys_stay_in_order_through_retries,
                 consuming::concurrency_limits_the_calls,
                 consuming::outcome_decides_what_happens_to_a_message,

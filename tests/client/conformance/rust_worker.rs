@@ -14,10 +14,13 @@ use rsc_client::producer::{self, Producer, PublishError};
 use rsc_client::{ErrorCode, RequestError, StartError};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use tokio::sync::SetOnce;
 
 use super::worker::base64;
 
 const MISTAKE_VARIABLE: &str = "RSC_TEST_MISTAKE";
+
+static CONSUMER: SetOnce<Consumer> = SetOnce::const_new();
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Mistake {
@@ -32,6 +35,7 @@ struct Action {
     wait_ms: u64,
     gate: Option<PathBuf>,
     times: Option<u64>,
+    closes: bool,
     outcome: Option<String>,
 }
 
@@ -92,7 +96,7 @@ fn bytes(value: &Value) -> Vec<u8> {
 }
 
 async fn consume(command: &Value) -> Result<Value, StartError> {
-    let mut builder = Consumer::builder().stream("orders").group("g");
+    let mut builder = Consumer::builder().stream("orders").group(command["group"].as_str().unwrap_or("g"));
     for (name, value) in options(command) {
         builder = match name {
             "concurrency" => builder.concurrency(value.as_u64().unwrap() as u32),
@@ -117,6 +121,7 @@ async fn consume(command: &Value) -> Result<Value, StartError> {
         }
         Some(max) => builder.start_batched(max as usize, handle).await?,
     };
+    CONSUMER.set(consumer.clone()).unwrap();
     let report = consumer.run_until_signal().await.unwrap();
     Ok(json!({ "drained": report.drained, "abandoned": report.abandoned }))
 }
@@ -152,6 +157,9 @@ async fn follow_actions(messages: &[Message]) -> Result<(), BoxError> {
         let deadline = Instant::now() + Duration::from_millis(action.wait_ms);
         while is_due() && Instant::now() < deadline {
             tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+        if action.closes {
+            CONSUMER.wait().await.stop().await;
         }
         match action.outcome.as_deref().filter(|_| is_due()) {
             Some("permanent") => return Err(std::io::Error::other(Permanent::new("no account")).into()),
@@ -255,6 +263,7 @@ fn class_of(error: &PublishError) -> &'static str {
 }
 
 fn describe_start_error(error: &StartError) -> Value {
+    println!("{}", json!({ "error": error.to_string() }));
     match error {
         StartError::Rejected(cause) => describe_request_error(cause),
         StartError::InvalidSetting { .. } | StartError::CoordinatorUrl(_) => {

@@ -53,6 +53,7 @@ pub(super) enum End {
 enum Line {
     Started { call: u64, messages: Vec<Received> },
     Ended { call: u64, end: End },
+    Error(String),
     Reply(Value),
 }
 
@@ -66,6 +67,7 @@ pub(super) struct Call {
 #[derive(Default)]
 struct Log {
     calls: Vec<Call>,
+    error: Option<String>,
     reply: Option<Value>,
     has_overlap: bool,
 }
@@ -121,6 +123,7 @@ impl Log {
             Line::Ended { call, end } => {
                 self.calls.iter_mut().rfind(|other| other.number == call).unwrap().end = Some(end);
             }
+            Line::Error(text) => self.error = Some(text),
             Line::Reply(reply) => self.reply = Some(reply),
         }
     }
@@ -159,6 +162,11 @@ impl Worker {
     pub(super) async fn reply(&self) -> Value {
         wait_until("the worker replies", async || self.log.lock().reply.is_some()).await;
         self.log.lock().reply.take().unwrap()
+    }
+
+    /// Returns the text of the last error with which the worker has replied.
+    pub(super) fn error(&self) -> Option<String> {
+        self.log.lock().error.clone()
     }
 
     /// Returns the calls in the order of their starts.

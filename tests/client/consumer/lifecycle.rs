@@ -342,6 +342,7 @@ async fn stops_promptly_if_never_joined() {
         .stream("orders")
         .group("g")
         .drain_timeout(Duration::MAX)
+        .without_waiting_until_ready()
         .start(recording_handler(&log))
         .await
         .unwrap();
@@ -360,6 +361,7 @@ async fn errors_omit_url_credentials() {
         .redis(redis.url())
         .stream("orders")
         .group("g")
+        .without_waiting_until_ready()
         .start(recording_handler(&log))
         .await
         .unwrap();
