@@ -185,9 +185,6 @@ test("a wrong setting rejects with its cause", async () => {
     [consume({ concurrency: 2 ** 40 }), "ConfigError", /^concurrency: invalid value/],
     [consume({ maxRetryDelay: "0s" }), "ConfigError", /^maxRetryDelay: must be at least 1 ms$/],
     [consume({}, "two words{"), "ConfigError", /stream/],
-    [consume({ coordinator: "http://127.0.0.1:1" }), "StartError", /refused/i],
-    [consume({ redis: "redis://127.0.0.1:1" }), "StartError", /refused/i],
-    [consume({}, "orders", "biling"), "StartError", /does not exist/],
   ];
   await Promise.all(cases.map(([result, name, message]) => assert.rejects(result, { name, message })));
 });

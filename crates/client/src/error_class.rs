@@ -2,8 +2,7 @@
 
 use rsc_protocol::ErrorCode;
 
-use crate::consumer::MemberRejected;
-use crate::error::{RequestError, StartError};
+use crate::error::{MemberRejected, RequestError, StartError};
 use crate::producer::PublishError;
 
 /// An error that a library in another language throws.
@@ -25,6 +24,7 @@ impl ErrorClass for StartError {
             | Self::RedisSettings(_) => "ConfigError",
             Self::Rejected(cause) if is_access_denied(cause) => "AuthenticationError",
             Self::Rejected(_) => "RejectedError",
+            Self::Terminated(cause) => cause.class(),
             _ => "StartError",
         }
     }

@@ -27,6 +27,7 @@ pub mod message_id;
 #[doc(hidden)]
 pub mod options;
 pub mod producer;
+mod readiness;
 #[doc(hidden)]
 pub mod state;
 mod trace_context;

@@ -54,6 +54,7 @@ pub(super) enum End {
 enum Line {
     Started { call: u64, messages: Vec<Received> },
     Ended { call: u64, end: End },
+    Error(String),
     Reply(Value),
 }
 
@@ -67,6 +68,7 @@ pub(super) struct Call {
 #[derive(Default)]
 struct Log {
     calls: Vec<Call>,
+    error: Option<String>,
     reply: Option<Value>,
     has_overlap: bool,
     /// The lines of standard error, which has the library's log.
@@ -124,6 +126,7 @@ impl Log {
             Line::Ended { call, end } => {
                 self.calls.iter_mut().rfind(|other| other.number == call).unwrap().end = Some(end);
             }
+            Line::Error(text) => self.error = Some(text),
             Line::Reply(reply) => self.reply = Some(reply),
         }
     }
@@ -175,6 +178,11 @@ impl Worker {
     /// Counts the lines of the library's log that contain `text`.
     pub(super) fn count_logged(&self, text: &str) -> usize {
         self.log.lock().diagnostics.iter().filter(|line| line.contains(text)).count()
+    }
+
+    /// Returns the text of the last error with which the worker has replied.
+    pub(super) fn error(&self) -> Option<String> {
+        self.log.lock().error.clone()
     }
 
     /// Returns the calls in the order of their starts.
