@@ -56,7 +56,7 @@ async fn coordinator_connections_use_the_last_valid_ca_file() {
             .set("server", "tls__key-file", &certificates.path("server.key"))
             .start()
     });
-    let url = |daemon: &Daemon| http::parse_base_url(&format!("https://{}/livez", daemon.address())).unwrap();
+    let url = |daemon: &Daemon| url::Url::parse(&format!("https://{}/livez", daemon.address())).unwrap();
     let urls = daemons.each_ref().map(url);
     let builder = http::client_builder(&urls, Some(certificates.path("trusted.crt").as_ref())).unwrap();
     let client = builder.pool_max_idle_per_host(0).build().unwrap();

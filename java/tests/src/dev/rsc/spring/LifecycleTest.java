@@ -16,6 +16,7 @@ import java.time.Duration;
 import java.util.List;
 import java.util.concurrent.BlockingQueue;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.CountDownLatch;
 import java.util.concurrent.LinkedBlockingQueue;
 import java.util.concurrent.atomic.AtomicReference;
 import org.junit.jupiter.api.Test;
@@ -266,17 +267,30 @@ class LifecycleTest {
         @Autowired
         ObjectProvider<RscListenerRegistry> registry;
 
+        final BlockingQueue<String> events = new LinkedBlockingQueue<>();
+        private final CountDownLatch isShipping = new CountDownLatch(1);
+
         @RscListener(stream = "orders", group = "g")
-        void bill(String order) {
+        void bill(String order) throws InterruptedException {
+            isShipping.await();
             registry.getObject().stop();
+            events.add("stopped");
+        }
+
+        @RscListener(stream = "orders", group = "shipping")
+        void ship(String order) {
+            isShipping.countDown();
+            await().during(Duration.ofMillis(500)).until(() -> !registry.getObject().isRunning());
+            events.add("shipped");
         }
     }
 
     @Test
-    void listenerThatStopsTheListenersHasItsMessageAcknowledged() {
+    void listenerThatStopsTheListenersWaitsForTheOthersAndHasItsMessageAcknowledged() {
         runner.withUserConfiguration(RscTestServers.class, StopsItself.class).run(context -> {
             context.getBean(RscTemplate.class).publish("orders", "a", "order");
             context.getBean(RscTestServers.class).waitUntilConsumed("orders", "g", Duration.ofMinutes(1));
+            assertThat(context.getBean(StopsItself.class).events).containsExactly("shipped", "stopped");
         });
     }
 

@@ -34,7 +34,7 @@ public final class RscListenerRegistry implements SmartInitializingSingleton, Sm
 
     private final ConfigurableApplicationContext context;
     private final Clients clients;
-    private final ThreadLocal<Boolean> isInListener = ThreadLocal.withInitial(() -> false);
+    private final ThreadLocal<Listener> runningListener = new ThreadLocal<>();
     private final List<Listener> listeners = new ArrayList<>();
     private final List<ListenerContainer> containers = new CopyOnWriteArrayList<>();
     private volatile boolean isRunning;
@@ -106,11 +106,11 @@ public final class RscListenerRegistry implements SmartInitializingSingleton, Sm
                     new VirtualThreadTaskExecutor("rsc-" + listener.stream + "-").getVirtualThreadFactory());
         }
         BatchHandler<Object> marked = messages -> {
-            isInListener.set(true);
+            runningListener.set(listener);
             try {
                 handler.handle(messages);
             } finally {
-                isInListener.remove();
+                runningListener.remove();
             }
         };
         if (listener.takesList) {
@@ -131,7 +131,7 @@ public final class RscListenerRegistry implements SmartInitializingSingleton, Sm
         }
     }
 
-    /** Stops all listeners at once, and waits for their drains. In a listener, it does not wait. */
+    /** Stops all listeners at once, and waits for their drains. A listener that calls it does not wait for its own. */
     @Override
     public void stop() {
         beginStop().join();
@@ -144,9 +144,15 @@ public final class RscListenerRegistry implements SmartInitializingSingleton, Sm
 
     private synchronized CompletableFuture<Void> beginStop() {
         isRunning = false;
-        var drains = containers.stream().map(ListenerContainer::stop).toArray(CompletableFuture<?>[]::new);
+        var drains = new ArrayList<CompletableFuture<Void>>();
+        for (var container : containers) {
+            var drain = container.stop();
+            if (container.listener != runningListener.get()) {
+                drains.add(drain);
+            }
+        }
         containers.clear();
-        return isInListener.get() ? CompletableFuture.completedFuture(null) : CompletableFuture.allOf(drains);
+        return CompletableFuture.allOf(drains.toArray(CompletableFuture<?>[]::new));
     }
 
     /** Stops the listeners of a context whose startup has failed in another bean. */
