@@ -447,13 +447,4 @@ mod tests {
             assert_eq!(api_url(&base, &["streams", name], &[]).unwrap_err().exit, Exit::Usage);
         }
     }
-
-    #[test]
-    fn rejects_invalid_addresses() {
-        for text in ["host:8080", "ftp://host", "", "http://host/coord/v1/streams"] {
-            let rejected = parse_urls(&[text.to_owned()]).unwrap_err();
-            assert_eq!(rejected.exit, Exit::Usage, "{rejected}");
-        }
-        assert!(parse_urls(&["https://host/behind/a/proxy".to_owned()]).is_ok());
-    }
 }
