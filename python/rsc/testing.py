@@ -17,16 +17,16 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Self, TypeVar
 from urllib.parse import quote
 
-from . import _bridge, _native, _resp
+from . import _bridge, _native
 from . import _checks as check
 from ._async_consumer import AsyncConsumer
 from ._base_consumer import BaseConsumer, error_observers
 from ._checks import Duration, Path
 from ._client import Client
 from ._consumer import Consumer
-from ._fields import NO_DATA, RESERVED_NAMES, Fields, Key
+from ._fields import NO_DATA, Fields, Key
 from ._group import AsyncGroup, Group
-from ._message import Message, describe
+from ._message import Message, describe, received
 from ._processes import find_program, run_servers
 from ._producer import AsyncProducer, Producer, Published
 from ._repeats import Repeater
@@ -44,11 +44,6 @@ _POLL_INTERVAL = 0.01
 _REQUEST_TIMEOUT = 30
 # How long closing a deployment waits for the handlers that a test has left running.
 _STOP_TIMEOUT = 2
-
-# The fields of a dead letter that the application has not published.
-_METADATA = RESERVED_NAMES.union(
-    [b"rsc-stream", b"rsc-id", b"rsc-deliveries", b"rsc-group", b"rsc-error", b"rsc-field-key"]
-)
 
 
 class Deployment:
@@ -282,9 +277,9 @@ class Stream:
 
         Each has its original ID, key and content, its `delivery_count` and its `last_error`.
         """
-        key = f"{self.name}:{self.group}:dlq"
-        entries = _resp.call(self._deployment.redis_url, "XRANGE", key, "-", "+")
-        return [_dead_letter(entry) for _, entry in entries]
+        with _bridge.starting():
+            reading = _native.dead_letters(self._deployment.redis_url, self.name, self.group)
+        return list(map(received, _bridge.result(reading)))
 
     def _client(self, kind: Callable[..., _C], *names: str, **options: Any) -> _C:
         client = kind(*names, **(self._deployment.urls | options))
@@ -340,18 +335,3 @@ def _is_in_event_loop() -> bool:
     except RuntimeError:
         return False
     return True
-
-
-def _dead_letter(entry: list[bytes]) -> Message:
-    """Decodes the format under "Message envelope" in the protocol."""
-    fields = dict(zip(entry[::2], entry[1::2], strict=True))
-    stream_key = fields[b"rsc-stream"].decode()
-    return Message(
-        fields.get(b"rsc-key", fields.get(b"rsc-field-key")),
-        fields={name: value for name, value in fields.items() if name not in _METADATA},
-        entry_id=fields[b"rsc-id"].decode(),
-        shard=int(stream_key.rpartition(":")[2]),
-        stream_key=stream_key,
-        delivery_count=max(int(fields[b"rsc-deliveries"]), 1),
-        last_error=fields.get(b"rsc-error", b"").decode(errors="replace") or None,
-    )

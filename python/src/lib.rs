@@ -57,7 +57,7 @@ mod _native {
     #[pymodule_export]
     use crate::settings::Options;
     #[pymodule_export]
-    use crate::testing::wait_until_consumed;
+    use crate::testing::{dead_letters, wait_until_consumed};
 
     #[pymodule_export]
     const VERSION: &str = env!("CARGO_PKG_VERSION");

@@ -1,13 +1,22 @@
-//! The wait of `rsc.testing`.
+//! The questions of `rsc.testing`.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use pyo3::prelude::*;
-use rsc_client::consumer::testing::{self, NotConsumed};
+use rsc_client::consumer::testing::{InspectionError, Inspector};
 
+use crate::batch::Message;
 use crate::error::Failure;
 use crate::operation::Operation;
 use crate::process::Process;
+use crate::validity::Validity;
+
+impl From<InspectionError> for Failure {
+    fn from(error: InspectionError) -> Self {
+        Failure::new(if error.is_unknown_name() { "RejectedError" } else { "Error" }, error)
+    }
+}
 
 #[pyfunction]
 pub(crate) fn wait_until_consumed(
@@ -19,13 +28,22 @@ pub(crate) fn wait_until_consumed(
 ) -> PyResult<Operation> {
     let timeout = Duration::try_from_secs_f64(seconds).unwrap_or(Duration::MAX);
     Ok(Operation::spawn(Process::get(py)?, async move {
-        match testing::wait_until_consumed(&redis_url, &stream, &group, timeout).await {
-            Ok(()) => Ok(None),
-            Err(NotConsumed::TimedOut(text)) => Ok(Some(text)),
-            Err(error @ (NotConsumed::UnknownStream(_) | NotConsumed::UnknownGroup { .. })) => {
-                Err(Failure::new("RejectedError", error))
-            }
-            Err(error) => Err(Failure::new("Error", error)),
-        }
+        let mut inspector = Inspector::connect(&redis_url, &stream, &group).await?;
+        Ok(inspector.wait_until_consumed(timeout).await?)
+    }))
+}
+
+#[pyfunction]
+pub(crate) fn dead_letters(
+    py: Python<'_>,
+    redis_url: String,
+    stream: String,
+    group: String,
+) -> PyResult<Operation> {
+    let process = Process::get(py)?;
+    Ok(Operation::spawn(process, async move {
+        let mut inspector = Inspector::connect(&redis_url, &stream, &group).await?;
+        let wrap = |message| Message::new(process, message, Arc::new(Validity::new(None)));
+        Ok(inspector.dead_letters().await?.into_iter().map(wrap).collect::<Vec<_>>())
     }))
 }

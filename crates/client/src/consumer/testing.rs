@@ -1,4 +1,4 @@
-//! The wait of every language's test helpers, on a single Redis that belongs to the test.
+//! Answers the questions of every language's test helpers, from a single Redis that belongs to the test.
 //!
 //! It does not ask the coordinator, whose caches could miss a test's last message.
 
@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use ::redis::aio::MultiplexedConnection;
 use ::redis::{AsyncConnectionConfig, Client, RedisError, Value, cmd};
+use rsc_protocol::envelope::{self, dead_letter};
 use rsc_protocol::keys::{mailbox_key, shard_key};
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::pending::{REPORT_FIELD, ShardReport};
@@ -17,6 +18,7 @@ use tokio::time::{Instant, sleep};
 
 use super::entries::{self, GroupInfo};
 use super::failure_log::key_text;
+use super::message::Message;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// It is long, because test machines are often busy.
@@ -40,12 +42,9 @@ for _, key in ipairs(redis.call('KEYS', '*')) do
 end
 return shards";
 
-/// Why [`wait_until_consumed`] has failed.
+/// Why an [`Inspector`] has no answer.
 #[derive(Debug, Error)]
-pub enum NotConsumed {
-    /// Messages are left. The text has a line for each waiting key, with its last error.
-    #[error("{0}")]
-    TimedOut(String),
+pub enum InspectionError {
     /// The stream has no shards.
     #[error("stream {0} does not exist")]
     UnknownStream(String),
@@ -67,6 +66,16 @@ pub enum NotConsumed {
     Reply(#[from] RedisClientError),
 }
 
+impl InspectionError {
+    /// Returns whether the test has named a stream or a group that does not exist.
+    #[must_use]
+    pub fn is_unknown_name(&self) -> bool {
+        matches!(self, Self::UnknownStream(_) | Self::UnknownGroup { .. })
+    }
+}
+
+type Fields = Vec<(Vec<u8>, Vec<u8>)>;
+
 /// The unfinished messages of one key.
 #[derive(Default)]
 struct WaitingKey {
@@ -78,51 +87,74 @@ struct WaitingKey {
 /// The waiting keys by their printable names.
 type WaitingKeys = BTreeMap<String, WaitingKey>;
 
-struct Inspector<'a> {
+/// Reads the state of one group. Its methods fail at once if the stream or the group does not exist.
+pub struct Inspector<'a> {
     connection: MultiplexedConnection,
     stream: &'a str,
     group: &'a str,
 }
 
-/// Waits until the group has acknowledged or dead-lettered every message. A `timeout` of zero checks once.
-///
-/// # Errors
-/// Fails at the `timeout`, and at once if the stream or the group does not exist.
-pub async fn wait_until_consumed(
-    redis_url: &str,
-    stream: &str,
-    group: &str,
-    timeout: Duration,
-) -> Result<(), NotConsumed> {
-    let started_at = Instant::now();
-    let config = AsyncConnectionConfig::new()
-        .set_connection_timeout(Some(REDIS_TIMEOUT))
-        .set_response_timeout(Some(REDIS_TIMEOUT));
-    let connection = Client::open(redis_url)?.get_multiplexed_async_connection_with_config(&config).await?;
-    let mut inspector = Inspector { connection, stream, group };
-    loop {
-        let shards = inspector.unconsumed_shards().await?;
-        if shards.is_empty() {
-            return Ok(());
-        }
-        if started_at.elapsed() >= timeout {
-            let mut keys = WaitingKeys::new();
-            for (shard, progress) in shards {
-                inspector.add_waiting_keys(shard, progress.last_delivered, &mut keys).await?;
-            }
-            let summary = format!("group {group} has not consumed stream {stream} after {timeout:?}");
-            return Err(NotConsumed::TimedOut(describe(summary, keys)));
-        }
-        sleep(POLL_INTERVAL).await;
+impl<'a> Inspector<'a> {
+    /// Connects to the test's Redis.
+    ///
+    /// # Errors
+    /// Fails if the server has stopped.
+    pub async fn connect(redis_url: &str, stream: &'a str, group: &'a str) -> Result<Self, InspectionError> {
+        let config = AsyncConnectionConfig::new()
+            .set_connection_timeout(Some(REDIS_TIMEOUT))
+            .set_response_timeout(Some(REDIS_TIMEOUT));
+        let connection =
+            Client::open(redis_url)?.get_multiplexed_async_connection_with_config(&config).await?;
+        Ok(Inspector { connection, stream, group })
     }
-}
 
-impl Inspector<'_> {
-    async fn unconsumed_shards(&mut self) -> Result<Vec<(u32, GroupInfo)>, NotConsumed> {
+    /// Waits until the group has acknowledged or dead-lettered every message. A `timeout` of zero checks once.
+    ///
+    /// At the `timeout`, it returns a text with a line for each waiting key and its last error.
+    ///
+    /// # Errors
+    /// See [`InspectionError`].
+    pub async fn wait_until_consumed(
+        &mut self,
+        timeout: Duration,
+    ) -> Result<Option<String>, InspectionError> {
+        let started_at = Instant::now();
+        loop {
+            let shards = self.unconsumed_shards().await?;
+            if shards.is_empty() {
+                return Ok(None);
+            }
+            if started_at.elapsed() >= timeout {
+                let mut keys = WaitingKeys::new();
+                for (shard, progress) in shards {
+                    self.add_waiting_keys(shard, progress.last_delivered, &mut keys).await?;
+                }
+                let Inspector { stream, group, .. } = self;
+                let summary = format!("group {group} has not consumed stream {stream} after {timeout:?}");
+                return Ok(Some(describe(summary, keys)));
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Returns the group's dead letters as the messages that they were, oldest first.
+    ///
+    /// # Errors
+    /// See [`InspectionError`].
+    pub async fn dead_letters(&mut self) -> Result<Vec<Message>, InspectionError> {
+        // A misspelt name must not pass for a group without dead letters.
+        self.unconsumed_shards().await?;
+        let mut command = cmd("XRANGE");
+        command.arg(format!("{}:{}:dlq", self.stream, self.group)).arg("-").arg("+");
+        let entries: Vec<(String, Fields)> = command.query_async(&mut self.connection).await?;
+        Ok(entries.iter().filter_map(|(_, fields)| original_message(self.stream, fields)).collect())
+    }
+
+    async fn unconsumed_shards(&mut self) -> Result<Vec<(u32, GroupInfo)>, InspectionError> {
         let shards: Vec<(u32, String, Value)> =
             cmd("EVAL").arg(READ_SHARDS).arg(0).arg(self.stream).query_async(&mut self.connection).await?;
         if shards.is_empty() {
-            return Err(NotConsumed::UnknownStream(self.stream.to_owned()));
+            return Err(InspectionError::UnknownStream(self.stream.to_owned()));
         }
         let mut names = BTreeSet::new();
         let mut unconsumed = Vec::new();
@@ -135,7 +167,7 @@ impl Inspector<'_> {
             }
         }
         if !names.contains(self.group) {
-            return Err(NotConsumed::UnknownGroup {
+            return Err(InspectionError::UnknownGroup {
                 stream: self.stream.to_owned(),
                 group: self.group.to_owned(),
                 groups: Vec::from_iter(names),
@@ -150,7 +182,7 @@ impl Inspector<'_> {
         shard: u32,
         last_delivered: EntryId,
         keys: &mut WaitingKeys,
-    ) -> Result<(), NotConsumed> {
+    ) -> Result<(), InspectionError> {
         let stream_key = shard_key(self.stream, shard);
         let mut read_pending = cmd("XPENDING");
         read_pending.arg(&stream_key).arg(self.group).arg("-").arg("+").arg(MAX_INSPECTED_MESSAGES);
@@ -190,6 +222,27 @@ impl Inspector<'_> {
         }
         Ok(())
     }
+}
+
+/// Decodes a dead letter (protocol: "Message envelope").
+fn original_message(stream: &str, dead_letter: &Fields) -> Option<Message> {
+    let (header, fields) = dead_letter::split(dead_letter);
+    let text = |name| envelope::field(header, name).map(String::from_utf8_lossy);
+    let id: EntryId = text(dead_letter::ID)?.parse().ok()?;
+    let mut message = Message::builder()
+        .stream(stream)
+        .shard(text(dead_letter::STREAM)?.rsplit_once(':')?.1.parse().ok()?)
+        .entry_id(id.milliseconds, id.sequence)
+        .delivery_count(text(dead_letter::DELIVERIES)?.parse().ok()?)
+        .last_error(text(dead_letter::ERROR)?)
+        .fencing_token(None);
+    for (name, value) in fields {
+        message = message.field(name, value);
+    }
+    if let Some(key) = envelope::field(header, dead_letter::FIELD_KEY) {
+        message = message.key(key);
+    }
+    Some(message.build())
 }
 
 /// Continues `summary` with a line for each key. The failing keys come first.
