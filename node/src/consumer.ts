@@ -1,6 +1,7 @@
 /// <reference lib="esnext.disposable" preserve="true" />
 
 import { AsyncLocalStorage, AsyncResource } from "node:async_hooks";
+import { setImmediate as nextTurn } from "node:timers/promises";
 
 import { causesOf, describe } from "./causes.js";
 import { ClosedError, ConfigError, Declined, Permanent } from "./errors.js";
@@ -122,12 +123,16 @@ export class Consumer<T = unknown> implements AsyncDisposable {
   /**
    * Stops the consumer, and waits until it has finished its handlers and released its shards.
    *
-   * In one of its own handlers, it does not wait.
+   * While one of its own handlers has called it and is still running, it does not wait. Clean up after `run`.
    */
   async close(): Promise<void> {
     this.stop();
     const call = currentCall.getStore();
-    if (call?.consumer === this && !call.hasEnded) return;
+    if (call?.consumer === this) {
+      // A handler that does not wait for this call has returned by then, so waiting cannot block it.
+      await nextTurn();
+      if (!call.hasEnded) return;
+    }
     // `run` reports the error.
     await this.#running?.catch(() => {});
   }

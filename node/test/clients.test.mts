@@ -36,6 +36,30 @@ test("publishes beyond the window keep their order, and handlers share no contex
   assert.equal(sidecarsOf(process.pid).length, 1);
 });
 
+test("a shutdown that a handler starts without awaiting it waits for the other handlers", async () => {
+  await using deployment = await Deployment.start({ config: LONG_LEASE });
+  const stream = await deployment.createStream<string>("orders");
+  await stream.publish("slow", "slow");
+  const consumer = stream.consumer();
+  const events: string[] = [];
+  const [isRunning, isClosing] = [gate(), gate()];
+  const running = consumer.run(async ({ key }) => {
+    if (key === "last") {
+      void consumer.close().then(() => events.push("closed"));
+      return isClosing.open();
+    }
+    isRunning.open();
+    await isClosing.opened;
+    await sleep(200);
+    events.push("finished");
+  }, NO_SIGNALS);
+  await isRunning.opened;
+  await stream.publish("last", "last");
+  await running;
+  await waitFor(() => events.length === 2);
+  assert.deepEqual(events, ["finished", "closed"]);
+});
+
 test("large integers stay exact, and a field that cannot be decoded throws", () => {
   const message = createMessage({ key: 2n ** 64n, data: { id: -(2n ** 70n), text: "12345678901234567890" } });
   assert.equal(message.key, "18446744073709551616");

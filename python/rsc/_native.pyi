@@ -48,6 +48,7 @@ def wait_until_consumed(
     """Gives `None` once the group has consumed the stream, or else the text of the timeout."""
 
 def dead_letters(redis_url: str, stream: str, group: str) -> Operation[list[Message]]: ...
+
 @final
 class Operation(Generic[_T_co]):
     def __class_getitem__(cls, key: Any) -> GenericAlias: ...

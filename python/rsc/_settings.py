@@ -151,7 +151,9 @@ def connection(
 
 def native_options(options: Mapping[str, object], *, uses_redis: bool = True) -> _native.Options:
     """Passes a client's options to the Rust client, with the current `RSC_*` variables."""
-    variables = {name: value for name, value in os.environ.copy().items() if name.startswith("RSC_")}
+    variables = {
+        name: value for name, value in os.environ.copy().items() if name.startswith("RSC_")
+    }
     return _native.Options(json.dumps(_in_camel_case(options)), variables, uses_redis)
 
 
