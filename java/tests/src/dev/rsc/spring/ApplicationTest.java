@@ -7,6 +7,8 @@ import static org.assertj.core.api.InstanceOfAssertFactories.STRING;
 import static org.awaitility.Awaitility.await;
 
 import dev.rsc.Codec;
+import dev.rsc.DecodeException;
+import dev.rsc.InvalidMessageException;
 import dev.rsc.Message;
 import dev.rsc.OutgoingMessage;
 import dev.rsc.RscProducer;
@@ -303,7 +305,7 @@ class ApplicationTest {
         }
     }
 
-    record Proxied(Journal journal) implements Booking {
+    record Proxied(Journal journal) implements Booking<String> {
         @Override
         @RscListener(stream = "undeclared", group = "proxy", maxDeliveries = "1")
         @Transactional
@@ -320,8 +322,9 @@ class ApplicationTest {
         }
     }
 
-    interface Booking {
-        void book(String kind);
+    /** Its type parameter gives the listener a bridge method, which is all that the JDK proxy has. */
+    interface Booking<T> {
+        void book(T kind);
 
         void bookLate(Message<String> message);
     }
@@ -453,6 +456,28 @@ class ApplicationTest {
         var codec = ValidatingCodec.find(context, context.getBean(Codec.class), new Class<?>[0]).orElseThrow();
         assertThat(codec.decode("{\"note\": null}".getBytes(UTF_8), Map.class)).hasToString("{note=null}");
         assertThatThrownBy(() -> codec.decode("null".getBytes(UTF_8), Map.class)).hasMessageContaining("is null");
+    }
+
+    @Test
+    void jsonAfterTheFirstValueIsRejected() throws IOException {
+        var codec = context.getBean(Codec.class);
+        assertThat(codec.decode("{\"total_amount\": 1}\n".getBytes(UTF_8), Order.class)).isEqualTo(new Order(1));
+        assertThatThrownBy(() -> codec.decode("{\"total_amount\": 1} {}".getBytes(UTF_8), Order.class))
+                .isInstanceOf(DecodeException.class);
+    }
+
+    @Test
+    void publishWithoutAKeyOrStreamIsInvalid() {
+        try (var template = new RscTemplate(context.getBean(Clients.class))) {
+            assertThatThrownBy(() -> template.publish("payloads", null, "order"))
+                    .isInstanceOf(InvalidMessageException.class).hasMessageContaining("a key is required");
+            assertThatThrownBy(() -> template.publish(null, "a", "order"))
+                    .isInstanceOf(InvalidMessageException.class).hasMessageContaining("a stream is required");
+            var futures = List.of(template.publishAsync("lists", null, "order"), template.publishAsync(null, "a", ""));
+            for (var future : futures) {
+                assertThatThrownBy(future::join).hasCauseInstanceOf(InvalidMessageException.class);
+            }
+        }
     }
 
     @Test

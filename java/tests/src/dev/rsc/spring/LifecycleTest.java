@@ -34,11 +34,13 @@ import org.springframework.boot.test.system.CapturedOutput;
 import org.springframework.boot.test.system.OutputCaptureExtension;
 import org.springframework.context.ApplicationContext;
 import org.springframework.context.annotation.Bean;
+import org.springframework.context.annotation.Lazy;
 import org.springframework.scheduling.annotation.Async;
 import org.springframework.transaction.annotation.Transactional;
 import org.springframework.transaction.interceptor.MatchAlwaysTransactionAttributeSource;
 import org.springframework.transaction.interceptor.TransactionInterceptor;
 import org.springframework.util.ClassUtils;
+import org.springframework.validation.beanvalidation.OptionalValidatorFactoryBean;
 
 @Timeout(120)
 @ExtendWith(OutputCaptureExtension.class)
@@ -46,6 +48,8 @@ class LifecycleTest {
     private final ApplicationContextRunner runner =
             new ApplicationContextRunner().withConfiguration(AutoConfigurations.of(RscAutoConfiguration.class));
     private final ApplicationContextRunner withoutServers = runner.withPropertyValues("rsc.auto-startup=false");
+    private final ApplicationContextRunner lazily = withoutServers.withInitializer(
+            context -> context.addBeanFactoryPostProcessor(new LazyInitializationBeanFactoryPostProcessor()));
 
     static class ReturnsFuture {
         @RscListener(stream = "orders", group = "g")
@@ -105,6 +109,63 @@ class LifecycleTest {
         @Bean
         Shipping shipping() {
             return proxyOf(new Shipper());
+        }
+    }
+
+    static class Handler {}
+
+    abstract static class AbstractHandler extends Handler {}
+
+    static class OrderHandler extends AbstractHandler {
+        @RscListener(stream = "orders", group = "g")
+        void handle(String order) {}
+    }
+
+    static class BySuperclass {
+        @Bean
+        Handler handler() {
+            return new OrderHandler();
+        }
+    }
+
+    static class ByAbstractClass {
+        @Bean
+        AbstractHandler handler() {
+            return new OrderHandler();
+        }
+    }
+
+    static class LazyByOwnClass {
+        @Bean
+        @Lazy
+        OrderHandler handler() {
+            return new OrderHandler();
+        }
+    }
+
+    static class Unused {
+        Unused() {
+            throw new IllegalStateException("an unused bean was created");
+        }
+    }
+
+    static class UnusedBeans {
+        @Bean
+        String ofFinalType() {
+            return new Unused().toString();
+        }
+
+        @Bean
+        @Lazy
+        Unused explicitlyLazy() {
+            return new Unused();
+        }
+    }
+
+    record FailingFactory(Class<?> getObjectType) implements FactoryBean<Object> {
+        @Override
+        public Object getObject() {
+            throw new IllegalStateException("no product");
         }
     }
 
@@ -190,12 +251,28 @@ class LifecycleTest {
 
     @Test
     void listenerIsFoundWhateverTypeItsBeanDeclares() {
-        var lazily = withoutServers.withInitializer(
-                context -> context.addBeanFactoryPostProcessor(new LazyInitializationBeanFactoryPostProcessor()));
-        for (var bean : List.of(ShipperFactory.class, ByInterface.class, ByProxyFactoryBean.class)) {
+        var beans = List.of(
+                ShipperFactory.class, ByInterface.class, ByProxyFactoryBean.class, BySuperclass.class,
+                ByAbstractClass.class, LazyByOwnClass.class);
+        for (var bean : beans) {
             withoutServers.withUserConfiguration(bean).run(LifecycleTest::assertHasListeners);
             lazily.withUserConfiguration(bean).run(LifecycleTest::assertHasListeners);
         }
+    }
+
+    @Test
+    void lazyApplicationStartsWithoutCreatingItsUnusedBeans() {
+        lazily.withUserConfiguration(Unused.class, UnusedBeans.class, ByAbstractClass.class)
+                .run(LifecycleTest::assertHasListeners);
+    }
+
+    @Test
+    void unusedProductThatCannotBeCreatedFailsTheStartupOnlyIfItShowsListeners(CapturedOutput output) {
+        withoutServers.withBean("unused", FailingFactory.class, () -> new FailingFactory(Shipping.class))
+                .run(context -> assertThat(context).hasNotFailed());
+        assertThat(output.getOut()).contains("do not start bean=unused");
+        withoutServers.withBean(FailingFactory.class, () -> new FailingFactory(Shipper.class))
+                .run(context -> assertThat(context).getFailure().hasRootCauseMessage("no product"));
     }
 
     @Test
@@ -223,6 +300,18 @@ class LifecycleTest {
             assertThat(context).getFailure().hasMessageContaining("spring-boot-starter-validation");
         });
         withoutServers.withUserConfiguration(Declines.class).run(LifecycleTest::assertHasListeners);
+    }
+
+    /** Spring MVC defines such a validator. */
+    @Test
+    void validatorWithoutAProviderIsRefusedOnlyIfAListenerNeedsIt() {
+        var empty = new OptionalValidatorFactoryBean();
+        empty.setValidationProviderResolver(List::of);
+        var application = withoutServers.withBean(OptionalValidatorFactoryBean.class, () -> empty);
+        application.withUserConfiguration(Validates.class).run(context -> {
+            assertThat(context).getFailure().hasMessageContaining("spring-boot-starter-validation");
+        });
+        application.withUserConfiguration(Declines.class).run(LifecycleTest::assertHasListeners);
     }
 
     @Test

@@ -9,6 +9,7 @@ import java.lang.reflect.Type;
  * <p>A {@code byte[]} payload is the field itself, and passes through no codec.
  */
 public interface Codec {
+    /** Encodes a payload. Only the text of a {@link ConfigException} is logged, because others may quote it. */
     byte[] encode(Object payload) throws IOException;
 
     /**

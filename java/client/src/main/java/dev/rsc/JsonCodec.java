@@ -26,7 +26,6 @@ public final class JsonCodec implements Codec {
         this(JsonMapper.builder()
                 .addModule(new JavaTimeModule())
                 .disable(DeserializationFeature.FAIL_ON_UNKNOWN_PROPERTIES)
-                .enable(DeserializationFeature.FAIL_ON_TRAILING_TOKENS)
                 .disable(SerializationFeature.WRITE_DATES_AS_TIMESTAMPS)
                 .build());
     }
@@ -43,7 +42,9 @@ public final class JsonCodec implements Codec {
     @Override
     public Object decode(byte[] data, Type type) throws IOException {
         try {
-            return mapper.readValue(data, mapper.constructType(type));
+            return mapper.readerFor(mapper.constructType(type))
+                    .with(DeserializationFeature.FAIL_ON_TRAILING_TOKENS)
+                    .readValue(data);
         } catch (JsonMappingException error) {
             var place = error.getPath().isEmpty() ? "the top level" : pathOf(error);
             throw new DecodeException(error.getClass().getSimpleName() + " at " + place + detailOf(error), error);

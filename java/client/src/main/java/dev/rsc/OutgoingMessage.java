@@ -2,7 +2,6 @@ package dev.rsc;
 
 import java.util.LinkedHashMap;
 import java.util.Map;
-import java.util.Objects;
 
 /** A message to publish. It needs a payload, fields or both. Each method returns a changed copy. */
 public final class OutgoingMessage {
@@ -22,13 +21,18 @@ public final class OutgoingMessage {
      * @param key messages with the same key stay in order
      * @param payload is encoded into the field {@code data}, which is left out if it is {@code null}. A {@code byte[]}
      *     is stored as it is.
+     * @throws InvalidMessageException if the key is {@code null}
      */
     public static OutgoingMessage of(String key, Object payload) {
-        return of(Wire.utf8(Objects.requireNonNull(key, "key")), payload);
+        return of(key == null ? null : Wire.utf8(key), payload);
     }
 
     /** Like {@link #of(String, Object)}, with a binary key. */
     public static OutgoingMessage of(byte[] key, Object payload) {
+        if (key == null) {
+            throw new InvalidMessageException(
+                    "nothing was published: a key is required; if the order does not matter, use a random one");
+        }
         return new OutgoingMessage(key.clone(), payload, Map.of(), null);
     }
 

@@ -199,8 +199,9 @@ public final class RscProducer implements AutoCloseable {
             }
         } catch (IOException | RuntimeException error) {
             // The codec's own text may quote the payload.
+            var reason = error instanceof ConfigException ? error.getMessage() : error.getClass().getSimpleName();
             var invalid = new InvalidMessageException("nothing was published: failed to encode a payload of %s: %s"
-                    .formatted(message.payload.getClass(), error.getClass().getSimpleName()));
+                    .formatted(message.payload.getClass(), reason));
             invalid.initCause(error);
             throw invalid;
         }

@@ -28,6 +28,7 @@ import org.springframework.boot.context.properties.source.ConfigurationPropertyS
 import org.springframework.boot.context.properties.source.MapConfigurationPropertySource;
 import org.springframework.context.ApplicationContext;
 import org.springframework.context.ConfigurableApplicationContext;
+import org.springframework.core.BridgeMethodResolver;
 import org.springframework.core.GenericTypeResolver;
 import org.springframework.core.NestedExceptionUtils;
 import org.springframework.core.ResolvableType;
@@ -71,7 +72,7 @@ final class Listener {
         this.bean = bean;
         this.type = type;
         this.declared = declared;
-        method = AopUtils.selectInvocableMethod(declared, bean.getClass());
+        method = invocableMethodOf(bean, type, declared);
         ReflectionUtils.makeAccessible(method);
         var environment = context.getEnvironment();
         stream = environment.resolveRequiredPlaceholders(annotation.stream());
@@ -93,6 +94,9 @@ final class Listener {
         takesMessages = element.toClass() == Message.class;
         var payload = takesMessages ? element.getGeneric() : element;
         payloadType = payload.resolve() == null ? Object.class : payload.getType();
+        if (applicationCodec instanceof Jackson3Codec jackson3) {
+            jackson3.check(payloadType);
+        }
         codec = validationGroupsOf(declared)
                 .map(groups -> validating(applicationCodec, groups, context))
                 .orElse(applicationCodec);
@@ -116,6 +120,21 @@ final class Listener {
         if (AopUtils.isAopProxy(bean) && Modifier.isFinal(method.getModifiers())) {
             throw refusal(method, "must not be final, because Spring's proxy could not intercept it");
         }
+    }
+
+    /** A JDK proxy has only the methods of its interfaces, whose parameter types differ if they are generic. */
+    private static Method invocableMethodOf(Object bean, Class<?> type, Method declared) {
+        if (AopUtils.isJdkDynamicProxy(bean)) {
+            var implementation = BridgeMethodResolver.findBridgedMethod(declared);
+            for (var proxied : bean.getClass().getInterfaces()) {
+                for (var candidate : proxied.getMethods()) {
+                    if (AopUtils.getMostSpecificMethod(candidate, type).equals(implementation)) {
+                        return candidate;
+                    }
+                }
+            }
+        }
+        return AopUtils.selectInvocableMethod(declared, bean.getClass());
     }
 
     /** Returns nothing unless the parameter, or one of its type arguments, has {@code Valid} or {@code Validated}. */

@@ -2,6 +2,7 @@ package dev.rsc.spring;
 
 import dev.rsc.ConfigException;
 import java.lang.reflect.Method;
+import java.lang.reflect.Modifier;
 import java.util.ArrayList;
 import java.util.Collections;
 import java.util.IdentityHashMap;
@@ -18,6 +19,7 @@ import org.springframework.aop.framework.ProxyConfig;
 import org.springframework.aop.framework.autoproxy.AutoProxyUtils;
 import org.springframework.aop.scope.ScopedProxyUtils;
 import org.springframework.aop.support.AopUtils;
+import org.springframework.beans.factory.BeanCreationException;
 import org.springframework.beans.factory.BeanFactory;
 import org.springframework.beans.factory.FactoryBean;
 import org.springframework.beans.factory.annotation.AnnotatedBeanDefinition;
@@ -75,7 +77,10 @@ final class ListenerBeans {
                 definition instanceof AnnotatedBeanDefinition annotated ? annotated.getFactoryMethodMetadata() : null;
         var origin = factoryMethod != null ? factoryMethod.getDeclaringClassName() : definition.getBeanClassName();
         var isFromSpring = origin != null && origin.startsWith("org.springframework.");
-        return !isFromSpring && (declaredType.isInterface() || declaredType == Object.class);
+        var mayBeSubtype = factoryMethod != null
+                ? !Modifier.isFinal(declaredType.getModifiers())
+                : Modifier.isAbstract(declaredType.getModifiers()) || declaredType == Object.class;
+        return !isFromSpring && mayBeSubtype;
     }
 
     private static Map<String, Found> scan(ConfigurableListableBeanFactory beans) {
@@ -96,7 +101,14 @@ final class ListenerBeans {
         var isProduct = singleton instanceof FactoryBean<?> factory && factory.isSingleton()
                 || beans.isTypeMatch(BeanFactory.FACTORY_BEAN_PREFIX + name, ProxyConfig.class);
         if (isProduct) {
-            return targetClassOf(beans.getBean(name));
+            try {
+                return targetClassOf(beans.getBean(name));
+            } catch (BeanCreationException error) {
+                // Spring alone never creates an unused product, so this is fatal only if its type shows listeners.
+                LOGGER.warn("failed to create a FactoryBean's product, so any listeners in it do not start bean={} "
+                        + "error={}", name, error.getMostSpecificCause().toString());
+                return beans.getType(name);
+            }
         }
         // The bean factory knows the targets of only those proxies that its post-processors have created.
         return AopUtils.isAopProxy(singleton)

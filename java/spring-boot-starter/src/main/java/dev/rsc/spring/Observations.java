@@ -88,7 +88,7 @@ final class Observations {
                 .contextualName(operation + " " + stream)
                 .lowCardinalityKeyValue("messaging.system", "redis")
                 .lowCardinalityKeyValue("messaging.operation.type", operation)
-                .lowCardinalityKeyValue("messaging.destination.name", stream);
+                .lowCardinalityKeyValue("messaging.destination.name", String.valueOf(stream));
     }
 
     private static String header(Optional<TraceContext> trace, String name) {

@@ -1,6 +1,7 @@
 package dev.rsc.spring;
 
 import dev.rsc.ConfigException;
+import dev.rsc.InvalidMessageException;
 import dev.rsc.OutgoingMessage;
 import dev.rsc.PublishException;
 import dev.rsc.Published;
@@ -44,7 +45,7 @@ public class RscTemplate implements AutoCloseable {
         var reported = send(stream, key, payload, publish).whenComplete((published, error) -> {
             publish.end(error);
             if (error != null) {
-                failures.add(stream, error);
+                failures.add(String.valueOf(stream), error);
             }
         });
         // A stage does not run if its own future is cancelled or has timed out.
@@ -94,6 +95,9 @@ public class RscTemplate implements AutoCloseable {
     }
 
     private RscProducer producer(String stream) {
+        if (stream == null) {
+            throw new InvalidMessageException("nothing was published: a stream is required");
+        }
         try {
             checkOpen();
             return producers.computeIfAbsent(stream, clients::producer);

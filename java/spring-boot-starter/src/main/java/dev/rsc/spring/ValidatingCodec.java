@@ -22,7 +22,18 @@ record ValidatingCodec(Codec codec, Validator validator, Class<?>[] groups) impl
     /** Returns nothing if the application has no validator. */
     static Optional<Codec> find(ApplicationContext context, Codec codec, Class<?>[] groups) {
         return Optional.ofNullable(context.getBeanProvider(Validator.class).getIfAvailable())
+                .filter(ValidatingCodec::hasProvider)
                 .map(validator -> new ValidatingCodec(codec, validator, groups));
+    }
+
+    /** Spring MVC defines a validator even without a provider, and then each of its methods throws. */
+    private static boolean hasProvider(Validator validator) {
+        try {
+            validator.validate(new Object());
+            return true;
+        } catch (IllegalStateException empty) {
+            return false;
+        }
     }
 
     @Override
