@@ -19,8 +19,8 @@ pub struct CoordinatorArguments {
     #[arg(
         long = "coordinator",
         value_name = "URL",
-        help = "Coordinator URL; repeat the flag or separate with commas for several instances \
-                [default: http://127.0.0.1:8080] [env: RSC_COORDINATOR]"
+        help = "Coordinator URL [default: http://127.0.0.1:8080] [env: RSC_COORDINATOR]; repeat the flag or \
+                separate with commas for several instances"
     )]
     coordinators: Option<Vec<String>>,
     /// PEM file of CAs trusted for https:// coordinators [default: system roots]

@@ -18,7 +18,7 @@ async fn maps_failures_to_exit_codes() {
         (vec!["groups", "--coordinator", "host:80"], 2, "http://"),
         (vec!["describe", "..", "g"], 2, "not a valid URL path segment"),
         (vec!["groups", "--user", "me"], 2, "RSC_PASSWORD"),
-        (vec!["groups", "--user", "me", "--token", "t"], 2, "cannot be used together"),
+        (vec!["groups", "--user", "me", "--token", "t"], 2, "cannot be used with"),
         (vec!["groups", "--coordinator-ca-file", "/x"], 2, "https://"),
         (vec!["describe", "orders", "nope"], 3, "GROUP_NOT_FOUND"),
         (vec!["scale", "nope", "3", "--reason", "r"], 3, "STREAM_NOT_FOUND"),
