@@ -492,7 +492,8 @@ async fn operations_warn_about_unread_messages() {
 #[tokio::test]
 async fn dead_letters_and_stream_size_show_in_every_view() {
     let redis = RedisServer::start();
-    let daemon = daemon(&redis).set("lag", "sample-interval", "200ms").start();
+    // A rate covers six samples, within which a busy machine must make all changes and see them.
+    let daemon = daemon(&redis).set("lag", "sample-interval", "1s").start();
     let (api, cli) = (daemon.api(), Cli::for_daemon(&daemon));
     let stream = consumed_stream(&api, &["billing"]).await;
     sample(&api, stream.group(), |lag| lag.dead_letters == Some(0)).await;
