@@ -46,7 +46,7 @@ final class ConformanceWorker {
                 var classes = error.results().stream().map(result -> classOf(result.failure()));
                 log("reply", Map.of("results", classes.toList()));
             } catch (RscException error) {
-                log("error", error.getMessage());
+                log("error", reasonOf(error).getMessage());
                 var isRetryable = error instanceof PublishException publishing && publishing.isRetryable();
                 log("reply", Map.of("class", classOf(error), "isRetryable", isRetryable));
             }
@@ -62,11 +62,13 @@ final class ConformanceWorker {
         if (error == null) {
             return null;
         }
-        // In Java, a publish wraps the reason why its producer has not started.
-        if (error instanceof PublishException && error.getCause() instanceof RscException reason) {
-            return classOf(reason);
-        }
-        return error.getClass().getSimpleName().replace("RedisFull", "OutOfMemory").replace("Exception", "Error");
+        var name = reasonOf(error).getClass().getSimpleName();
+        return name.replace("RedisFull", "OutOfMemory").replace("Exception", "Error");
+    }
+
+    /** In Java, a publish wraps the reason why its producer has not started. */
+    private static RscException reasonOf(RscException error) {
+        return error instanceof PublishException && error.getCause() instanceof RscException reason ? reason : error;
     }
 
     /** Calls the builder's method with each option's name. */
