@@ -38,7 +38,7 @@ pub struct SkipArguments {
     /// Shard of the message, if --id does not have it
     #[arg(long, value_name = "N", requires = "id", conflicts_with = "selection")]
     shard: Option<u32>,
-    /// ID of the message, such as 1700000000000-0@3, or its entry ID with --shard
+    /// Message ID, such as 1700000000000-0@3; or an entry ID with --shard
     #[arg(long, value_name = "ID", conflicts_with = "selection", value_parser = GivenId::parse)]
     id: Option<GivenId>,
     #[command(flatten)]
