@@ -78,6 +78,19 @@ groups:
             or (max_over_time(rsc_group_problem[1m]) and on () max(rsc_group_metrics_complete) == 0)
           )
 
+      # A shard is often full for only a few seconds at a time, and publishing fails each time.
+      - alert: RscShardsFull
+        expr: |
+          max by (stream, group) (max_over_time(rsc_group_problem{kind="SHARD_FULL"}[1m]))
+          unless on () rsc:outage
+        keep_firing_for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: '{{ $labels.stream }} refuses new messages, because {{ $labels.group }} would fill Redis'
+          description: Other streams still work. Run rsc describe to see the shards, and whether the cause is a backlog or dead letters.
+          runbook_url: docs/runbooks/redis-full.md
+
       # A warning, because a stuck group and a full Redis each page by themselves. Once firing, it
       # lasts down to 85%, so that a node at the threshold does not fire it again and again.
       - alert: RscRedisFillingUp
@@ -433,7 +446,11 @@ groups:
       - alert: RscClientPublishFails
         expr: |
           count by (stream) (
-            rate(rsc_client_producer_failed_total{reason!~"closed|too_large|invalid_data|no_fields"}[1m]) > 0
+            rate(rsc_client_producer_failed_total{reason!~"closed|too_large|invalid_data|no_fields|out_of_memory"}[1m]) > 0
+            or (
+              rate(rsc_client_producer_failed_total{reason="out_of_memory"}[1m]) > 0
+              unless on (stream) ALERTS{alertname="RscShardsFull"}
+            )
             or rsc_client_command_missing{role="producer"} == 1
           )
           unless on (stream) min_over_time(rsc_group_healthy[5m]) == 0

@@ -60,7 +60,7 @@ export class UnavailableError extends PublishError {
 /** The routing has expired or is denied, or the message's shard does not exist. */
 export class RoutingError extends PublishError {}
 
-/** Redis has reached `maxmemory`. The message was not written. */
+/** The stream's backlog is too large, or Redis has reached `maxmemory`. The message was not written. */
 export class OutOfMemoryError extends PublishError {}
 
 /** The message is too large or empty, or uses a reserved field name. */

@@ -79,7 +79,7 @@ class RoutingError(PublishError):
 
 
 class OutOfMemoryError(PublishError):
-    """Redis has reached `maxmemory`. The message was not written."""
+    """The stream's backlog is too large, or Redis is full. The message was not written."""
 
 
 class InvalidMessageError(PublishError, ValueError):

@@ -21,6 +21,7 @@ mod deployments;
 mod examples;
 #[cfg(target_os = "linux")]
 mod failover;
+mod full_shards;
 mod group;
 mod metrics;
 mod optional_commands;

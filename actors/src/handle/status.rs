@@ -79,6 +79,8 @@ pub struct ActorStats {
     pub(crate) redis_behind_ms: Option<i64>,
     /// The group had active members after the last transaction.
     pub has_members: bool,
+    /// The number of shards that producers route to, if the actor has loaded the group.
+    pub shard_count: Option<u32>,
     /// The group's own lease, if it has one.
     pub(crate) own_lease: Option<Duration>,
     /// When the version poll last selected the group, or the last transaction that committed began.

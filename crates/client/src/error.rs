@@ -35,7 +35,7 @@ pub enum StartError {
     Connection {
         /// The name of the option or environment variable.
         setting: String,
-        /// What is wrong with it.
+        /// The reason why the value is refused.
         problem: SettingProblem,
     },
     /// The HTTP client could not be created.

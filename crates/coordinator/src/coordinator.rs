@@ -21,6 +21,7 @@ use crate::data::worker::RetentionWorker;
 use crate::groups::GroupAdmin;
 use crate::health::Health;
 use crate::monitoring::lag::filling::MemoryReporting;
+use crate::monitoring::lag::full_shards::FullShardCheck;
 use crate::monitoring::lag::sampler::{Sampler, Sampling};
 use crate::monitoring::memory::MemoryCheck;
 use crate::query::Queries;
@@ -169,7 +170,9 @@ impl Coordinator {
         runtime.start_job(FenceCheck::new(Arc::clone(&self.resizes)));
         let memory_check = MemoryCheck::new(Arc::clone(&self.data));
         let reading = memory_check.subscribe();
+        let trim_finished = memory_check.trim_finished();
         runtime.start_job(memory_check);
+        runtime.start_job(FullShardCheck::new(Arc::clone(&self.sampler), reading.clone(), trim_finished));
         runtime.start_job(MemoryReporting::new(Arc::clone(&self.sampler), Arc::clone(&self.data), reading));
         if !self.settings().lag.sample_interval.is_zero() {
             runtime.start_job(Sampling::new(Arc::clone(&self.sampler)));

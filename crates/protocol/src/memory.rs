@@ -28,7 +28,7 @@ pub struct MemoryProblem {
 pub enum MemoryCondition {
     /// The node rejects new messages.
     Full,
-    /// The node uses at least 90% of its `maxmemory`.
+    /// The node uses at least 90% of its `maxmemory`, or shards are full to keep it from filling up.
     Filling,
     /// The node's `maxmemory-policy` lets it evict keys without a TTL, such as shards.
     MayEvict,

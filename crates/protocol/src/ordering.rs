@@ -29,6 +29,10 @@ pub const PUBLISH_ONCE_LUA: &str = concat!(
     include_str!("receipt.lua")
 );
 
+/// [`PUBLISH_LUA`] for a redrive, which also appends to a full shard (protocol: "Full shards").
+pub const REDRIVE_LUA: &str =
+    concat!(include_str!("raise_fence.lua"), include_str!("redrive.lua"), include_str!("publish.lua"));
+
 /// The status in a reply of [`PUBLISH_LUA`] or [`PUBLISH_ONCE_LUA`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PublishStatus {
@@ -36,6 +40,8 @@ pub enum PublishStatus {
     Ok,
     /// The shard fence has a newer layout.
     Fenced,
+    /// The shard is marked as full (protocol: "Full shards").
+    Full,
     /// The shard fence is not a hash.
     BadFence,
     /// The shard does not exist.
@@ -57,6 +63,7 @@ impl PublishStatus {
         match name {
             "OK" => Some(Self::Ok),
             "FENCED" => Some(Self::Fenced),
+            "FULL" => Some(Self::Full),
             "BAD_FENCE" => Some(Self::BadFence),
             "NO_STREAM" => Some(Self::NoStream),
             "ERROR" => Some(Self::Error),

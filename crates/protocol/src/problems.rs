@@ -203,6 +203,8 @@ pub enum Severity {
 pub enum ProblemKind {
     /// A Redis node with keys of the stream is full, is close to `maxmemory`, or may evict those keys.
     RedisMemory,
+    /// Shards refuse new messages, because the group's backlog or dead letters would fill Redis.
+    ShardFull,
     /// The metadata cannot be read or written, so the group rejects heartbeats.
     Unavailable,
     /// The shards could not be sampled recently.

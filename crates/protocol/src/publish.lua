@@ -7,6 +7,7 @@
 -- Returns { status, IDs of the messages written, details }. The remaining messages were not written:
 --   OK         there are none
 --   FENCED     the fence is newer; details are its epoch, shard count and previous shard count
+--   FULL       the coordinator has marked the shard as full
 --   BAD_FENCE  the shard fence is not a hash
 --   NO_STREAM  the shard does not exist; details are the type of its fence, 'hash' or 'none'
 --   ERROR      details are the error of the first remaining message
@@ -22,9 +23,13 @@ local kind = redis.call('TYPE', fence).ok
 if kind ~= 'hash' and kind ~= 'none' then
   return { 'BAD_FENCE', {}, {} }
 end
-local newer = raise_fence(shard, fence, epoch, ARGV[2], ARGV[3])
+local newer, is_full = raise_fence(shard, fence, epoch, ARGV[2], ARGV[3])
 if newer then
   return { 'FENCED', {}, newer }
+end
+local has_messages = #ARGV > 3
+if is_full and has_messages and redis.call('TYPE', shard).ok == 'stream' then
+  return { 'FULL', {}, {} }
 end
 
 -- Locals spare each message ten table lookups.

@@ -1,10 +1,13 @@
 -- Raises the fence of a shard to a layout, whose three numbers are decimal strings. Writes nothing
 -- if the shard does not exist.
--- Returns { epoch, shard count, previous shard count } if the fence is newer, otherwise nil.
+-- Returns { epoch, shard count, previous shard count } if the fence is newer, otherwise nil and
+-- whether the shard is marked as full (protocol: "Full shards").
 local function raise_fence(shard, fence, epoch, count, previous)
-  local stored = redis.call('HMGET', fence, 'epoch', 'shardCount', 'previousShardCount', 'maxShardCount')
+  local stored = redis.call('HMGET', fence, 'epoch', 'shardCount', 'previousShardCount', 'maxShardCount',
+    'fullAt')
+  local is_full = stored[5] ~= false
   if stored[1] == epoch then
-    return nil
+    return nil, is_full
   end
   if (tonumber(stored[1]) or 0) > tonumber(epoch) then
     -- Any client can write these fields, and no valid number is this long.
@@ -18,4 +21,5 @@ local function raise_fence(shard, fence, epoch, count, previous)
     redis.call('HSET', fence, 'epoch', epoch, 'shardCount', count, 'previousShardCount', previous,
       'maxShardCount', max)
   end
+  return nil, is_full
 end

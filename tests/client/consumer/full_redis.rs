@@ -99,7 +99,7 @@ async fn pipeline_finishes_with_less_new_memory_than_its_backlog_takes() {
 
     cli.run(&["pause", "orders", "g"]).await.expect_success();
     assert!(log.numbers().is_empty());
-    redis.exec(&["CONFIG", "SET", "maxmemory", &(used_memory(&redis) * 5 / 4).to_string()]);
+    redis.exec(&["CONFIG", "SET", "maxmemory", &(used_memory(&redis) * 3 / 2).to_string()]);
     cli.run(&["resume", "orders", "g"]).await.expect_success();
     log.wait_for_messages(400).await;
 }

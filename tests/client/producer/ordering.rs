@@ -178,3 +178,17 @@ async fn message_is_not_retryable_after_an_invalid_one_of_its_key() {
     let retryable: Vec<_> = outcomes.into_iter().map(|outcome| outcome.unwrap_err().is_retryable()).collect();
     assert_eq!(retryable, [true, false, false]);
 }
+
+#[test]
+fn mark_of_a_full_shard_refuses_only_messages_that_would_be_written() {
+    let redis = start_redis();
+    redis.exec(&["HSET", FENCE, "fullAt", "1"]);
+    let status = |layout, messages| run_script(&redis, 0, layout, messages).0;
+    assert_eq!(status(NEW, "3 * number 1"), "FULL");
+    assert_eq!(status(NEW, "3 * number 1"), "FULL", "also once the fence is raised");
+    assert_eq!(status(NEW, ""), "OK");
+    assert_eq!(status(OLD, "3 * number 1"), "FENCED");
+    assert!(numbers(&redis).is_empty());
+    redis.exec(&["DEL", "orders:0"]);
+    assert_eq!(status(NEW, "3 * number 1"), "NO_STREAM");
+}

@@ -67,6 +67,16 @@ async fn lost_reply_is_replaced_by_the_stored_one() {
 }
 
 #[tokio::test]
+async fn stored_batch_is_confirmed_although_its_shard_has_become_full() {
+    let fixture = Fixture::new(SINGLE, |builder| builder).await;
+    let mark = async || fixture.redis.exec(&["HSET", "orders:fence:{orders:0}", "fullAt", "1"]);
+    let outcomes = fixture.publish_and_lose_reply(mark).await;
+    assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
+    assert!(matches!(publish(&fixture.producer, "key", 4).await, Err(PublishError::OutOfMemory { .. })));
+    assert_eq!(numbers(&fixture.redis), [0, 1, 2, 3]);
+}
+
+#[tokio::test]
 async fn promoted_replica_has_the_lost_reply() {
     let fixture = Fixture::new(SINGLE, |builder| builder).await;
     let master = &fixture.redis;

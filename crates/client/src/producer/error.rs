@@ -46,7 +46,7 @@ pub enum PublishError {
         /// The error from the last routing request, if it failed.
         cause: Option<Box<RequestError>>,
     },
-    /// Redis has reached `maxmemory`.
+    /// The stream's backlog has used up the shard's share of memory, or Redis has reached `maxmemory`.
     #[error("message not published to {stream_key}: {cause}")]
     OutOfMemory {
         /// The shard's stream key.

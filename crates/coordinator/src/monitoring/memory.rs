@@ -1,7 +1,7 @@
 //! Polls the memory of the Redis nodes.
 //!
-//! Each reading has two uses. [`Pressure`] trims a node that is short of memory at once. A separate
-//! job reports what fills a node, because its many reads must not delay trimming.
+//! [`Pressure`] trims a node that is short of memory at once. Separate jobs report what fills a node and
+//! mark its full shards, because their many reads must not delay trimming.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use rsc_actors::runtime::Job;
 use rsc_actors::runtime::backoff::quiet_delay;
 use rsc_actors::storage::Storage;
 use rsc_store::{MemoryUsage, NodeMemory};
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use crate::data::DataOperations;
@@ -35,6 +35,7 @@ const EVICTION_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) struct MemoryCheck {
     data: Arc<DataOperations>,
     reading: watch::Sender<MemoryReading>,
+    trim_finished: Arc<Notify>,
     pressure: Pressure,
     last_trim: TrimOutcome,
     /// The reading with which later ones are compared, so that slow growth adds up to a change.
@@ -49,6 +50,7 @@ impl MemoryCheck {
         MemoryCheck {
             data,
             reading,
+            trim_finished: Arc::default(),
             pressure: Pressure::default(),
             last_trim: TrimOutcome::NothingToTrim,
             baseline: MemoryReading::new(),
@@ -59,6 +61,11 @@ impl MemoryCheck {
     /// Returns a receiver of the latest reading.
     pub(crate) fn subscribe(&self) -> watch::Receiver<MemoryReading> {
         self.reading.subscribe()
+    }
+
+    /// Returns what is notified once a pass has freed the memory that it could.
+    pub(crate) fn trim_finished(&self) -> Arc<Notify> {
+        Arc::clone(&self.trim_finished)
     }
 }
 
@@ -76,6 +83,7 @@ impl Job for MemoryCheck {
         self.data.headroom.forget_nodes_with_room(&nodes);
         self.reading.send_replace(nodes.clone());
         self.last_trim = self.pressure.trim(&self.data, &nodes).await;
+        self.trim_finished.notify_one();
         if !is_about_equal(&self.baseline, &nodes) {
             self.baseline = nodes;
             self.changed_at = Instant::now();
@@ -136,7 +144,13 @@ mod tests {
     fn a_fuller_node_is_checked_more_often() {
         let delay_ms = |used_bytes| {
             let usage = MemoryUsage::Limited { used_bytes, max_bytes: 100 };
-            let memory = NodeMemory { usage, is_full: false, rejected_commands: 0, evicting_policy: None };
+            let memory = NodeMemory {
+                usage,
+                is_full: false,
+                rejected_commands: 0,
+                evicts_keys: false,
+                evicting_policy: None,
+            };
             longest_delay(&memory).as_millis()
         };
         assert_eq!([0, 50, 75, 81].map(delay_ms), [5_000, 5_000, 2_500, 1_000]);

@@ -457,6 +457,10 @@ intercepted! {
         stream_prefix: &str, shards: &ShardSet, raise_to: Option<ShardLayout>, group: Option<&str>
     ) -> Result<BTreeMap<u32, ShardFence>, StoreError>;
     fn fence_epochs(stream_prefix: &str, shards: &ShardSet) -> Result<BTreeMap<u32, u64>, StoreError>;
+    fn mark_full(stream_prefix: &str, shards: &ShardSet) -> Result<ShardSet, StoreError>;
+    fn clear_full_marks(
+        stream_prefix: &str, shards: &ShardSet, min_age: Duration
+    ) -> Result<ShardSet, StoreError>;
     fn scan(group: &GroupKey, shard: u32, request: &ScanRequest) -> Result<ScanReply, StoreError>;
     fn create_fenced(group: &GroupKey, shards: &ShardSet, layout: ShardLayout) -> Result<(), StoreError>;
 }

@@ -7,6 +7,7 @@
 mod admin;
 mod ext;
 mod faults;
+mod full_shards;
 mod group;
 mod jobs;
 mod metrics;

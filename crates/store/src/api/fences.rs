@@ -1,6 +1,7 @@
 //! The fences of a stream's shards (protocol: "Key order").
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use async_trait::async_trait;
 use rsc_group_core::{ScanReply, ScanRequest, ShardFence, ShardSet};
@@ -38,6 +39,25 @@ pub trait Fences: Send + Sync + 'static {
         stream_prefix: &str,
         shards: &ShardSet,
     ) -> Result<BTreeMap<u32, u64>, StoreError>;
+
+    /// Marks `shards` as full, or renews their marks (protocol: "Full shards"). Returns the marked ones,
+    /// which are those that exist and whose fence is not damaged.
+    ///
+    /// # Errors
+    /// Fails if Redis is unavailable.
+    async fn mark_full(&self, stream_prefix: &str, shards: &ShardSet) -> Result<ShardSet, StoreError>;
+
+    /// Clears the marks of `shards` that were last renewed at least `min_age` ago, with one command for
+    /// many shards. Returns the shards whose marks are newer.
+    ///
+    /// # Errors
+    /// Fails if Redis is unavailable.
+    async fn clear_full_marks(
+        &self,
+        stream_prefix: &str,
+        shards: &ShardSet,
+        min_age: Duration,
+    ) -> Result<ShardSet, StoreError>;
 
     /// Runs one request of a group's scan for held keys (protocol: "Held keys").
     ///

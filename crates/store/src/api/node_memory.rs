@@ -39,6 +39,8 @@ pub struct NodeMemory {
     pub is_full: bool,
     /// How many commands of any client it has rejected for lack of memory, or 0 if it does not say.
     pub rejected_commands: u64,
+    /// Whether its `maxmemory-policy` evicts any keys, if only those with a TTL.
+    pub evicts_keys: bool,
     /// Its `maxmemory-policy`, if that can evict keys without a TTL, such as shards and metadata.
     pub evicting_policy: Option<String>,
 }

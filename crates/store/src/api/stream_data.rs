@@ -101,7 +101,7 @@ pub trait StreamData: Send + Sync + 'static {
     async fn read_stream(&self, key: &str, range: &MessageRange) -> Result<MessagePage, StoreError>;
 
     /// Appends messages to a shard in order, with the script that producers use (protocol: "Key order
-    /// across resizes").
+    /// across resizes"). The mark of a full shard does not stop it.
     ///
     /// # Errors
     /// Fails if there is no reply, in which case any of the messages may have been written.

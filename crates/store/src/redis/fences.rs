@@ -89,6 +89,38 @@ impl Fences for RedisStore {
         Ok(rows.into_iter().filter_map(parse).collect())
     }
 
+    async fn mark_full(&self, stream_prefix: &str, shards: &ShardSet) -> Result<ShardSet, StoreError> {
+        let marks = shards.iter().map(|shard| async move {
+            let key = shard_key(stream_prefix, shard);
+            let fence = fence_key(stream_prefix, shard);
+            match self.run_bulk::<&str>(&SCRIPTS.mark_full, &[&key, &fence], &[]).await {
+                Ok(is_marked) => Ok((number(is_marked)? != 0).then_some(shard)),
+                // A damaged fence must not keep the other shards from being marked.
+                Err(StoreError::Rejected(error)) => {
+                    tracing::debug!(key, %error, "failed to mark a shard as full");
+                    Ok(None)
+                }
+                Err(error) => Err(error),
+            }
+        });
+        let marked: Vec<Option<u32>> =
+            stream::iter(marks).buffer_unordered(self.concurrency(MAX_IN_FLIGHT)).try_collect().await?;
+        Ok(marked.into_iter().flatten().collect())
+    }
+
+    async fn clear_full_marks(
+        &self,
+        stream_prefix: &str,
+        shards: &ShardSet,
+        min_age: Duration,
+    ) -> Result<ShardSet, StoreError> {
+        let source = include_str!("lua/clear_full_marks.lua");
+        let min_age_ms = min_age.as_millis().to_string();
+        let script = BatchScript { name: "clear_full_marks", source, arguments: &[&min_age_ms] };
+        let kept = self.read_shards(script, shards, |shard| fence_key(stream_prefix, shard)).await?;
+        Ok(kept.into_keys().collect())
+    }
+
     async fn scan(
         &self,
         group: &GroupKey,

@@ -85,6 +85,7 @@ impl NodeMemory {
             usage: parse_usage(info).unwrap_or(MemoryUsage::Hidden),
             is_full: false,
             rejected_commands: parse_rejected_commands(info).unwrap_or(0),
+            evicts_keys: policy.is_some_and(|policy| policy != "noeviction"),
             evicting_policy: policy.filter(|policy| evicts_any_key(policy)).map(str::to_owned),
         }
     }

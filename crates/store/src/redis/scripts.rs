@@ -6,7 +6,7 @@ use std::sync::LazyLock;
 
 use rsc_protocol::key_list::KEY_LIST_LUA;
 use rsc_protocol::lag::ENTRIES_READ_LUA;
-use rsc_protocol::ordering::{PUBLISH_LUA, RAISE_FENCE_LUA};
+use rsc_protocol::ordering::{RAISE_FENCE_LUA, REDRIVE_LUA};
 use rsc_protocol::retained::POLL_RETAINED_LUA;
 
 #[derive(Debug)]
@@ -75,8 +75,9 @@ scripts! {
     add_requests: lua!("groups", "drain", "envelope", "requests", "add_requests"),
     retained_keys: lua!("retained_keys"),
     poll_retained: POLL_RETAINED_LUA,
-    publish: PUBLISH_LUA,
-    publish_when_full: [lua!("common", "publish_when_full"), PUBLISH_LUA].concat().leak(),
+    publish: REDRIVE_LUA,
+    publish_when_full: [lua!("common", "publish_when_full"), REDRIVE_LUA].concat().leak(),
+    mark_full: lua!("common", "mark_full"),
     shard_time: lua!("common", "shard_time"),
     view: [ENTRIES_READ_LUA, lua!("common", "groups", "drain", "large", "measure", "view")].concat().leak(),
     sample: [ENTRIES_READ_LUA, lua!("common", "groups", "drain", "large", "measure", "sample")].concat().leak(),

@@ -6,7 +6,7 @@ use rsc_protocol::hash::key_hash;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::ordering::ShardLayout;
 use rsc_protocol::{GroupKey, Timestamp};
-use rsc_store::{Fences, RedisStore, StoreError, StreamAdmin};
+use rsc_store::{Fences, RedisStore, StoreError, StreamAdmin, StreamData, WhenFull};
 use rsc_testkit::RedisServer;
 
 use crate::support::stores::store;
@@ -40,6 +40,18 @@ async fn only_moves_up_even_at_maxmemory() {
     let fence = try_raise(&store, 9, 8).await.unwrap();
     assert_eq!(fence.layout, Some(ShardLayout { epoch: 10, shard_count: 2, previous_shard_count: 1 }));
     assert_eq!((fence.max_shard_count, fence.finished_before()), (8, Some(10)));
+}
+
+#[tokio::test]
+async fn redrive_appends_to_a_full_shard() {
+    let (server, store) = setup();
+    let shards = ShardSet::from(0..1);
+    assert_eq!(store.mark_full("orders", &shards).await.unwrap(), shards);
+    for when_full in [WhenFull::Reject, WhenFull::Exceed] {
+        let message = vec![(b"a".to_vec(), b"b".to_vec())];
+        store.append("orders", 0, ShardLayout::initial(1), &[message], when_full).await.unwrap();
+    }
+    assert_eq!(server.query::<u64>(&["XLEN", KEY]), 2);
 }
 
 #[tokio::test]

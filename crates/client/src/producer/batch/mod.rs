@@ -44,6 +44,7 @@ pub(super) struct Request<'a> {
 
 /// The shard of a batch, which interprets its replies.
 struct Target {
+    stream: String,
     shard: u32,
     stream_key: String,
     fence_key: String,
@@ -117,12 +118,15 @@ pub(super) enum Stop {
 enum Diagnosis {
     #[error("find out what wrote the key, then DEL {}; the next publish restores it", shell_quote(.0))]
     DamagedFence(String),
+    #[error("its consumers have to catch up, see `rsc lag {}`", shell_quote(.0))]
+    FullShard(String),
 }
 
 impl<'a> Request<'a> {
     /// Creates a request without messages.
     pub(super) fn new(shared: &'a Shared, redis: &'a Redis, batch: &Batch) -> Self {
         let target = Target {
+            stream: shared.stream.clone(),
             shard: batch.shard,
             stream_key: shard_key(&shared.stream, batch.shard),
             fence_key: fence_key(&shared.stream, batch.shard),
@@ -328,6 +332,15 @@ impl Target {
         PublishError::Unavailable { stream_key: self.stream_key.clone(), cause: detail.unavailable().into() }
     }
 
+    fn full(&self) -> PublishError {
+        let stream = &self.stream;
+        let mut error = server_error(&format!(
+            "the backlog or the dead letters of stream {stream:?} have used up the shard's share of memory"
+        ));
+        error.diagnosis = Some(Arc::new(Diagnosis::FullShard(stream.clone())));
+        PublishError::OutOfMemory { stream_key: self.stream_key.clone(), cause: error.into() }
+    }
+
     /// Interprets the script's reply to a batch of `count` messages.
     fn parse_script(
         &self,
@@ -340,6 +353,7 @@ impl Target {
             PublishStatus::Ok if ids.len() == count => Stop::Done,
             PublishStatus::NoStream if detail(0) == Some("none") => Stop::NotCreated(self.not_created()),
             PublishStatus::NoStream => Stop::NoStream,
+            PublishStatus::Full => Stop::Failed(self.full()),
             PublishStatus::Fenced | PublishStatus::BadFence => {
                 let key = &self.fence_key;
                 match parse_layout(detail)

@@ -53,7 +53,13 @@ mod tests {
         let headroom = Headroom::default();
         let allows = |mebibytes| {
             let usage = using(mebibytes);
-            let memory = NodeMemory { usage, is_full: false, rejected_commands: 0, evicting_policy: None };
+            let memory = NodeMemory {
+                usage,
+                is_full: false,
+                rejected_commands: 0,
+                evicts_keys: false,
+                evicting_policy: None,
+            };
             headroom.forget_nodes_with_room(&BTreeMap::from([("a".to_owned(), memory)]));
             headroom.allows_batch("a", usage)
         };

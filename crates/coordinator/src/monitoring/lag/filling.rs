@@ -29,9 +29,9 @@ use crate::monitoring::sample::Sample;
 
 /// Default retention works from 80%, so a node that reaches this has messages that it cannot remove.
 const FILLING_PERCENT: u128 = 90;
-/// A full node accepts a few messages whenever a buffer is freed. It counts as full for this long after a
-/// rejection, so that the error does not come and go.
-const FULL_AFTER_REJECTION: Duration = Duration::from_secs(15);
+/// A full node or shard accepts a few messages whenever some memory is freed. It counts as full for this
+/// long after a rejection, so that the error does not come and go.
+pub(super) const FULL_AFTER_REJECTION: Duration = Duration::from_secs(15);
 /// The streams that are listed for one node.
 const MAX_STREAMS: usize = 5;
 /// The dead-letter streams that are measured on one node.
@@ -184,7 +184,9 @@ impl Sampler {
         for (node, memory) in fullest_first {
             findings.extend(eviction_finding(node, memory));
             let outgrowing_bytes = self.outgrowing_bytes(messages, node, memory).await;
-            let predicted = outgrowing_bytes.map(|_| MemoryCondition::Filling);
+            // Full shards keep a node below the share at which it would be reported.
+            let would_fill = outgrowing_bytes.is_some() || self.full_shards.read().includes_node(node);
+            let predicted = would_fill.then_some(MemoryCondition::Filling);
             let Some(condition) = shortage(memory, rejected_at.contains_key(node)).or(predicted) else {
                 continue;
             };
@@ -389,7 +391,13 @@ mod tests {
 
     fn reading(percent: u64, rejected_commands: u64) -> MemoryReading {
         let usage = MemoryUsage::Limited { used_bytes: percent, max_bytes: 100 };
-        let memory = NodeMemory { usage, is_full: false, rejected_commands, evicting_policy: None };
+        let memory = NodeMemory {
+            usage,
+            is_full: false,
+            rejected_commands,
+            evicts_keys: false,
+            evicting_policy: None,
+        };
         MemoryReading::from([("a".to_owned(), memory)])
     }
 

@@ -22,6 +22,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::filling::MemoryReport;
+use super::full_shards::FullShards;
 use super::history::{Figures, History};
 use super::idle::Occasion;
 use crate::monitoring::problems;
@@ -42,6 +43,7 @@ pub struct Sampler {
     /// By stream prefix. Held while a round or a request updates the samples of the stream.
     pub(super) turns: DashMap<String, Arc<tokio::sync::Mutex<()>>>,
     pub(super) memory: RwLock<MemoryReport>,
+    pub(super) full_shards: RwLock<FullShards>,
     /// Wakes the memory report, which uses the samples.
     pub(super) round_finished: Notify,
     /// The time until which past reads have used up the budget.
@@ -112,6 +114,7 @@ impl Sampler {
             groups: DashMap::new(),
             turns: DashMap::new(),
             memory: RwLock::default(),
+            full_shards: RwLock::default(),
             round_finished: Notify::new(),
             spent_until: Mutex::new(Instant::now()),
         }

@@ -73,6 +73,7 @@ impl Sampler {
             problems.extend(problems::dead_letters(sample));
         }
         problems.extend(self.memory_problems_of(key));
+        problems.extend(self.full_shard_problems(key));
         problems.sort_by_key(|problem| (problem.severity, problem.kind));
         GroupLag {
             stream_prefix: key.stream_prefix().to_owned(),
@@ -156,6 +157,7 @@ impl Sampler {
     fn severity_of(&self, key: &GroupKey, entry: &Entry) -> Severity {
         match &entry.sample {
             _ if self.is_stale(entry) || self.is_on_full_node(key.stream_prefix()) => Severity::Error,
+            _ if !self.full_shard_problems(key).is_empty() => Severity::Error,
             Some(sample) if !sample.problems.is_empty() => Severity::Error,
             Some(sample) if sample.notices.iter().any(|notice| notice.severity == Severity::Warning) => {
                 Severity::Warning

@@ -1,4 +1,4 @@
-//! Describes a Redis node that is full, is filling up or may evict messages.
+//! Describes a Redis node that is full, is filling up or may evict messages, and full shards.
 
 use rsc_protocol::memory::{LargeStream, MemoryCondition, MemoryProblem};
 use rsc_protocol::problems::{Action, Problem, ProblemKind, Severity};
@@ -72,6 +72,50 @@ pub fn eviction_problem(node: &str, memory: &NodeMemory) -> Option<Problem> {
             Action::ShowHealth,
         );
     Some(problem)
+}
+
+/// What makes a shard full, with the name of the group that it belongs to.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum FullCause {
+    Backlog(String),
+    DeadLetters(String),
+}
+
+impl FullCause {
+    pub(crate) fn group(&self) -> &str {
+        let (FullCause::Backlog(group) | FullCause::DeadLetters(group)) = self;
+        group
+    }
+}
+
+/// Describes full shards. `is_managed` says whether the coordinator manages the group of the `cause`.
+pub(crate) fn full_shards_problem(
+    prefix: &str,
+    shards: ShardSet,
+    cause: &FullCause,
+    is_managed: bool,
+) -> Problem {
+    let (holder, step, action) = match cause {
+        FullCause::DeadLetters(_) => {
+            ("dead letters", "Redrive or purge the dead letters", Action::ShowDeadLetters)
+        }
+        FullCause::Backlog(_) if is_managed => {
+            ("backlog", "Let the group catch up, or raise maxmemory", Action::ShowLag)
+        }
+        FullCause::Backlog(group) => (
+            "backlog",
+            "If nothing reads that group, remove it from Redis",
+            Action::RemoveFromRedis { consumer_group: group.clone() },
+        ),
+    };
+    let title = format!("Publishing fails: {} full", shards.describe_with_verb());
+    let detail = format!(
+        "Stream {prefix:?} refuses new messages for {}, because the {holder} of group {:?} would otherwise \
+         fill Redis.",
+        shards.describe(),
+        cause.group()
+    );
+    Problem::new(ProblemKind::ShardFull, Severity::Error, shards, title, detail).with_next_step(step, action)
 }
 
 /// Returns a node's problem, with the step for `group` if that is the one to free most memory.

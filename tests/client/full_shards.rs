@@ -1,0 +1,231 @@
+//! One stream's backlog does not fill Redis (protocol: "Full shards").
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use rsc_client::consumer::{self, ConsumerBuilder};
+use rsc_client::producer::{Message, Producer, PublishError};
+use rsc_protocol::hash::shard_of;
+use rsc_testkit::{Cli, Daemon, RedisServer, Stream, wait_until};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
+
+use crate::support::{EventLog, consumer_builder, number};
+
+const SHARDS: u32 = 12;
+const MAXMEMORY: u64 = 24 << 20;
+
+struct Fixture {
+    redis: RedisServer,
+    daemon: Daemon,
+}
+
+impl Fixture {
+    fn start() -> Self {
+        let redis = RedisServer::start_with(&["--maxmemory", &MAXMEMORY.to_string()]);
+        let daemon = Daemon::redis(&redis).long_lease().start();
+        Fixture { redis, daemon }
+    }
+
+    /// Creates a stream with the group `g`, and returns its producer.
+    async fn create(&self, stream: &str) -> Producer {
+        Stream::create(&self.daemon.api(), stream, SHARDS, &["g"]).await;
+        let builder = Producer::builder().coordinator(self.daemon.url()).redis(self.redis.url());
+        builder.stream(stream).start().await.unwrap()
+    }
+
+    fn consumer(&self, stream: &str) -> ConsumerBuilder {
+        let builder = consumer_builder(&self.daemon, &self.redis, &EventLog::default(), "a");
+        builder.stream(stream).concurrency(16)
+    }
+
+    fn used_percent(&self) -> u64 {
+        self.redis.info("memory").unwrap()["used_memory"].parse::<u64>().unwrap() * 100 / MAXMEMORY
+    }
+}
+
+/// Returns a message of 1 kB.
+fn message(key: &str, number: u64) -> Message {
+    Message::new(key).field("number", number.to_string()).field("data", [b'x'; 1_000])
+}
+
+async fn succeed(_: consumer::Message) -> Result<(), &'static str> {
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn backlog_is_refused_and_reported_until_it_has_shrunk() {
+    let fixture = Fixture::start();
+    let orders = fixture.create("orders").await;
+    let clicks = fixture.create("clicks").await;
+    while fixture.used_percent() < 84 {
+        orders.publish_batch((0..200).map(|number| message(&number.to_string(), number)).collect()).await;
+    }
+    let publish = async |producer: &Producer| producer.publish("key", "data").await;
+    wait_until("the stream is refused", async || publish(&orders).await.is_err()).await;
+
+    let error = publish(&orders).await.unwrap_err();
+    assert!(matches!(error, PublishError::OutOfMemory { .. }) && error.is_retryable(), "{error:?}");
+    let text = error.to_string();
+    assert!(text.contains("backlog") && text.contains("\"orders\"") && !text.contains("maxmemory"), "{text}");
+    publish(&clicks).await.unwrap();
+    let cli = Cli::for_daemon(&fixture.daemon);
+    wait_until("health names the group, and the metrics have its problem", async || {
+        let metrics = String::from_utf8(fixture.daemon.api().get("/metrics").await.body).unwrap();
+        cli.run(&["health"]).await.stdout.contains("the backlog of group \"g\"")
+            && metrics.contains("kind=\"SHARD_FULL\"")
+    })
+    .await;
+
+    let _consumer = fixture.consumer("orders").start(succeed).await.unwrap();
+    wait_until("publishing resumes", async || publish(&orders).await.is_ok()).await;
+}
+
+/// Each test floods a stream with about 5% of `maxmemory` a second, for long enough to fill Redis twice.
+mod long {
+    use super::*;
+
+    const FLOOD_TIME: Duration = Duration::from_secs(40);
+    const TICK: Duration = Duration::from_millis(100);
+    const MESSAGES_PER_TICK: u64 = 110;
+
+    #[derive(Debug, Default)]
+    struct Counts {
+        accepted: u64,
+        refused: u64,
+    }
+
+    /// Publishes `per_tick` messages in each tick, whose keys `key_of` derives from their numbers.
+    async fn publish_steadily(producer: &Producer, per_tick: u64, key_of: impl Fn(u64) -> String) -> Counts {
+        let mut counts = Counts::default();
+        let mut ticks = interval(TICK);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+        let ends_at = Instant::now() + FLOOD_TIME;
+        while ticks.tick().await < ends_at {
+            let first = counts.accepted + counts.refused;
+            let batch = (first..first + per_tick).map(|number| message(&key_of(number), number)).collect();
+            for outcome in producer.publish_batch(batch).await {
+                match outcome {
+                    Ok(_) => counts.accepted += 1,
+                    Err(_) => counts.refused += 1,
+                }
+            }
+        }
+        counts
+    }
+
+    fn spread(number: u64) -> String {
+        format!("key-{}", number % 500)
+    }
+
+    /// Runs `flood` beside a healthy stream, and checks that Redis has refused no command of anybody.
+    async fn assert_harmless<T: std::fmt::Debug>(fixture: &Fixture, flood: impl Future<Output = T>) -> T {
+        let healthy = fixture.create("healthy").await;
+        let _consumer = fixture.consumer("healthy").start(succeed).await.unwrap();
+        let (result, healthy) = tokio::join!(flood, publish_steadily(&healthy, 2, spread));
+        println!("flood: {result:?}, healthy stream: {healthy:?}, memory: {}%", fixture.used_percent());
+        assert_eq!(healthy.refused, 0);
+        assert_eq!(fixture.redis.info("errorstats").unwrap().get("errorstat_OOM"), None);
+        result
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn two_streams_without_consumers() {
+        let fixture = Fixture::start();
+        let orders = fixture.create("orders").await;
+        let clicks = fixture.create("clicks").await;
+        let flood = |producer| publish_steadily(producer, MESSAGES_PER_TICK / 2, spread);
+        let (orders, clicks) =
+            assert_harmless(&fixture, async { tokio::join!(flood(&orders), flood(&clicks)) }).await;
+        assert!(orders.refused > 0 && clicks.refused > 0);
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn release_that_fails_every_message() {
+        for max_deliveries in [1, 1_000] {
+            let fixture = Fixture::start();
+            let orders = fixture.create("orders").await;
+            let consumer = fixture.consumer("orders").max_deliveries(max_deliveries);
+            let _consumer = consumer.start(async |_| Err::<(), _>("bad release")).await.unwrap();
+            let flood = assert_harmless(&fixture, publish_steadily(&orders, MESSAGES_PER_TICK, spread)).await;
+            assert!(flood.refused > 0, "{max_deliveries}");
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn one_failing_key() {
+        let fixture = Fixture::start();
+        let orders = fixture.create("orders").await;
+        let handler = async |message: consumer::Message| match message.key_text() {
+            Some("bad") => Err("gone"),
+            _ => Ok(()),
+        };
+        let _consumer = fixture.consumer("orders").start(handler).await.unwrap();
+        let shard = |key: &str| shard_of(key.as_bytes(), SHARDS);
+        let other_keys: Vec<String> = (0..500).map(spread).filter(|key| shard(key) != shard("bad")).collect();
+        let other_key = |number| other_keys[usize::try_from(number).unwrap() % other_keys.len()].clone();
+        let bad = publish_steadily(&orders, MESSAGES_PER_TICK, |_| "bad".to_owned());
+        let flood = async { tokio::join!(bad, publish_steadily(&orders, 2, other_key)) };
+        let (bad, others) = assert_harmless(&fixture, flood).await;
+        assert!(bad.refused > 0 && others.refused == 0);
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn pipeline_that_is_flooded_at_its_start() {
+        let fixture = Fixture::start();
+        let first = fixture.create("first").await;
+        let mut consumers = Vec::new();
+        // Each stage is slower than the one before it, so both backlogs grow.
+        for (stream, next, delay_ms) in [("first", "second", 40), ("second", "third", 60)] {
+            let producer = fixture.create(next).await;
+            let forward = move |received: consumer::Message| {
+                let producer = producer.clone();
+                async move {
+                    sleep(Duration::from_millis(delay_ms)).await;
+                    let copy = message(received.key_text().unwrap(), number(&received));
+                    producer.publish_batch(vec![copy]).await.remove(0).map(drop)
+                }
+            };
+            consumers.push(fixture.consumer(stream).start(forward).await.unwrap());
+        }
+        let arrived = Arc::<Mutex<HashMap<String, Vec<u64>>>>::default();
+        let record = {
+            let arrived = Arc::clone(&arrived);
+            move |received: consumer::Message| {
+                let key = received.key_text().unwrap().to_owned();
+                arrived.lock().entry(key).or_default().push(number(&received));
+                succeed(received)
+            }
+        };
+        consumers.push(fixture.consumer("third").start(record).await.unwrap());
+
+        let flood = assert_harmless(&fixture, publish_steadily(&first, MESSAGES_PER_TICK, spread)).await;
+        assert!(flood.refused > 0);
+        let count = || arrived.lock().values().map(Vec::len).sum::<usize>() as u64;
+        while count() < flood.accepted {
+            let before = count();
+            wait_until("more messages arrive", async || count() > before).await;
+        }
+        assert!(arrived.lock().values().all(|numbers| numbers.is_sorted_by(|one, next| one < next)));
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn healthy_stream_is_not_refused_even_beside_a_backlog_of_half_the_memory() {
+        for backlog_percent in [0, 50] {
+            let fixture = Fixture::start();
+            let waiting = fixture.create("waiting").await;
+            while fixture.used_percent() < backlog_percent {
+                waiting
+                    .publish_batch((0..100).map(|number| message(&spread(number), number)).collect())
+                    .await;
+            }
+            let orders = fixture.create("orders").await;
+            let _consumer = fixture.consumer("orders").start(succeed).await.unwrap();
+            let fast = publish_steadily(&orders, MESSAGES_PER_TICK, spread);
+            let flood = async { tokio::join!(fast, publish_steadily(&waiting, 1, spread)) };
+            let (fast, waiting) = assert_harmless(&fixture, flood).await;
+            assert_eq!((fast.refused, waiting.refused), (0, 0), "{backlog_percent}%");
+        }
+    }
+}
