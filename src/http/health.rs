@@ -10,7 +10,7 @@ use rsc_protocol::admin::GroupResponse;
 use rsc_protocol::instance::{Health, HealthStatus, ReplicaShortfall, StoreHealth, UnhealthyGroup};
 use rsc_protocol::lag::GroupLag;
 use rsc_protocol::memory::{MemoryCondition, MemoryProblem};
-use rsc_protocol::problems::{GroupProblems, Severity};
+use rsc_protocol::problems::{GroupProblems, ProblemKind, Severity};
 use rsc_store::StoreError;
 
 use super::error::ApiError;
@@ -99,6 +99,9 @@ async fn check(state: &AppState, streams: &Streams) -> (Health, InstanceState) {
     let unsampled_groups = group_count.unwrap_or(0).saturating_sub(coordinator.lag().sampled_count(allows));
     let unreplicated_groups = coordinator.health().unreplicated_groups();
     let degraded_groups = problems_with(Severity::Error, &lag.groups);
+    let with_full_shards = degraded_groups
+        .iter()
+        .find(|group| group.problems.iter().any(|problem| problem.kind == ProblemKind::ShardFull));
     let group_warnings = problems_with(Severity::Warning, &lag.groups);
 
     // Redis errors can name the keys of any stream.
@@ -130,6 +133,7 @@ async fn check(state: &AppState, streams: &Streams) -> (Health, InstanceState) {
         ready.err().map(|error| explain(&error.message)),
         access.map(|access| redact(access.message)),
         out_of_memory.clone(),
+        with_full_shards.and_then(|group| describe_degraded(group, lag.degraded_count)),
         filling_node,
         degraded_groups.first().and_then(|group| describe_degraded(group, lag.degraded_count)),
     ];

@@ -193,7 +193,7 @@ const MEMORY: &[Metric] = define! {
     Gauge rsc_redis_memory_max_bytes(node) "Its `maxmemory`. Absent if it has none.";
     Gauge rsc_redis_may_evict(node) "1 if its `maxmemory-policy` can evict shards and group metadata.";
     Gauge rsc_redis_large_stream_length(node, stream, group, held_by)
-        "Messages in one of the five largest streams of a node that uses at least 90% of `maxmemory`. \
+        "Messages in one of the five largest streams of a node that is filling up or has full shards. \
          `held_by` is `BACKLOG` or `DEAD_LETTERS` of `group`, `RETENTION_WINDOW`, `NO_RETENTION` or `NOTHING`.";
     Gauge rsc_redis_large_stream_bytes(node, stream, group, held_by)
         "Redis's estimate of the memory that they take. Absent if `MEMORY USAGE` is denied.";

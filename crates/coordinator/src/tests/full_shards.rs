@@ -118,6 +118,36 @@ fn backlog_is_estimated_if_redis_does_not_report_it() {
 }
 
 #[test]
+fn groups_with_different_pending_messages_leave_nothing_to_trim() {
+    with_real_clock(async {
+        let (server, coordinator) = setup().await;
+        create_loaded(&coordinator, &key("orders", "mail"), 2).await;
+        add(&server, "orders:0", 10_000);
+        acknowledge_all(&server, "orders:0", "mail");
+        server.exec(&["XREADGROUP", "GROUP", "billing", "c", "STREAMS", "orders:0", ">"]);
+        add(&server, "orders:0", 10_000);
+        acknowledge_all(&server, "orders:0", "billing");
+        server.exec(&["XREADGROUP", "GROUP", "mail", "c", "STREAMS", "orders:0", ">"]);
+        fill(&server, 85);
+        check(&coordinator).await;
+        assert_eq!(marked(&server, "orders"), [0]);
+    });
+}
+
+#[test]
+fn backlog_of_large_messages_is_marked() {
+    with_real_clock(async {
+        let (server, coordinator) = setup().await;
+        let script = "for i = 1, 40 do redis.call('XADD', KEYS[1], i, 'a', string.rep('x', 500000)) end";
+        server.exec(&["EVAL", script, "1", "orders:0"]);
+        server.exec(&["XGROUP", "SETID", "orders:0", "billing", "3-0"]);
+        fill(&server, 95);
+        check(&coordinator).await;
+        assert_eq!(marked(&server, "orders"), [0]);
+    });
+}
+
+#[test]
 fn unmanaged_group_is_reported_by_the_managed_ones() {
     with_real_clock(async {
         let (server, coordinator) = setup().await;

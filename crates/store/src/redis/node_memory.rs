@@ -10,6 +10,10 @@ use super::reply::{number, optional, text, unexpected};
 use crate::api::node_memory::{MemoryUsage, NodeMemory, RedisNodes, evicts_any_key};
 use crate::api::types::{ReplicaShortfall, StoreError};
 
+/// `MEMORY USAGE` extrapolates from this many of a stream's oldest nodes. With its default of five, a few
+/// large dead letters would make all later ones count as large.
+const MEMORY_SAMPLES: u32 = 10_000;
+
 #[async_trait]
 impl RedisNodes for RedisStore {
     async fn memory_by_node(&self) -> Result<BTreeMap<String, NodeMemory>, StoreError> {
@@ -34,7 +38,8 @@ impl RedisNodes for RedisStore {
     }
 
     async fn key_memory(&self, key: &str) -> Result<u64, StoreError> {
-        let reply = self.run_command("memory", key, redis::cmd("MEMORY").arg("USAGE").arg(key)).await?;
+        let usage = redis::cmd("MEMORY").arg("USAGE").arg(key).arg("SAMPLES").arg(MEMORY_SAMPLES).to_owned();
+        let reply = self.run_command("memory", key, &usage).await?;
         Ok(optional(reply, number)?.unwrap_or(0))
     }
 

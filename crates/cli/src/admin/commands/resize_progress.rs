@@ -72,7 +72,7 @@ impl Progress {
 
 fn can_block(problem: &Problem) -> bool {
     match problem.severity {
-        Severity::Error => true,
+        Severity::Error => problem.kind != ProblemKind::ShardFull,
         Severity::Warning => !matches!(problem.kind, ProblemKind::DeadLetters | ProblemKind::RedisMemory),
         Severity::Info => problem.kind == ProblemKind::Paused,
     }

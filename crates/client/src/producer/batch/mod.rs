@@ -118,8 +118,8 @@ pub(super) enum Stop {
 enum Diagnosis {
     #[error("find out what wrote the key, then DEL {}; the next publish restores it", shell_quote(.0))]
     DamagedFence(String),
-    #[error("its consumers have to catch up, see `rsc lag {}`", shell_quote(.0))]
-    FullShard(String),
+    #[error("run `rsc health` to see the group that is behind")]
+    FullShard,
 }
 
 impl<'a> Request<'a> {
@@ -337,7 +337,7 @@ impl Target {
         let mut error = server_error(&format!(
             "the backlog or the dead letters of stream {stream:?} have used up the shard's share of memory"
         ));
-        error.diagnosis = Some(Arc::new(Diagnosis::FullShard(stream.clone())));
+        error.diagnosis = Some(Arc::new(Diagnosis::FullShard));
         PublishError::OutOfMemory { stream_key: self.stream_key.clone(), cause: error.into() }
     }
 

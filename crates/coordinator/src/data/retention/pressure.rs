@@ -115,12 +115,15 @@ impl Pressure {
 /// Returns whether default retention gives up messages on a node.
 pub(crate) fn is_short(memory: &NodeMemory) -> bool {
     match memory.usage {
-        MemoryUsage::Limited { used_bytes, max_bytes } => {
-            used_bytes > max_bytes / 100 * DEFAULT_RETENTION_MEMORY_PERCENT
-        }
+        MemoryUsage::Limited { used_bytes, max_bytes } => is_above_threshold(used_bytes, max_bytes),
         MemoryUsage::Unlimited { .. } => false,
         MemoryUsage::Hidden => memory.is_full,
     }
+}
+
+/// Returns whether a node that uses `used_bytes` is short of memory.
+pub(crate) fn is_above_threshold(used_bytes: u64, max_bytes: u64) -> bool {
+    used_bytes > max_bytes / 100 * DEFAULT_RETENTION_MEMORY_PERCENT
 }
 
 /// Returns the shards of the streams `prefixes` on each node that is short of memory.

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::{StreamExt, stream};
+use futures_util::{StreamExt, TryStreamExt, stream};
 use rsc_actors::Registry;
 use rsc_actors::runtime::Job;
 use rsc_protocol::keys::{dead_letter_key, shard_key};
@@ -26,7 +26,7 @@ use tokio::time::Instant;
 
 use super::filling::{FULL_AFTER_REJECTION, MemoryReading};
 use super::sampler::Sampler;
-use crate::data::retention::pressure::is_short;
+use crate::data::retention::pressure::{is_above_threshold, is_short};
 use crate::monitoring::problems::memory::{FullCause, full_shards_problem};
 use crate::stream::samples::MAX_CONCURRENT_READS;
 
@@ -36,8 +36,11 @@ const MIN_FREE_PERCENT: u64 = 2;
 const EVICTING_ROOM_PERCENT: u64 = 75;
 /// A mark that no instance has renewed for this long is cleared without a measurement.
 const MARK_LIFETIME: Duration = Duration::from_secs(30);
-/// Checks are at most this far apart, so that publishing resumes within 15 s.
-const MAX_INTERVAL: Duration = Duration::from_secs(10);
+/// The time between two checks that look at every fence, and so find the marks that this instance has not
+/// set. It is longer only if `lag.max-reads-per-second` requires that.
+const ALL_FENCES_INTERVAL: Duration = Duration::from_secs(10);
+/// Even an expensive check is repeated after this time, so that publishing resumes within 15 s.
+const MAX_PAUSE: Duration = Duration::from_secs(8);
 /// A check follows the trimming that frees memory, which leaves less to estimate. It waits only this long.
 const MAX_WAIT_FOR_TRIM: Duration = Duration::from_secs(2);
 
@@ -48,8 +51,8 @@ pub(crate) struct FullShardCheck {
     trim_finished: Arc<Notify>,
     /// The shards that had a mark after the last check, by stream prefix.
     marked: BTreeMap<String, ShardSet>,
-    /// When a check is due although no node is short of memory.
-    due_at: Instant,
+    /// When the next check of every fence is due, even if no node is short of memory.
+    all_fences_at: Instant,
     /// The time that the reads of the last pass take from `lag.max-reads-per-second`.
     pause: Duration,
 }
@@ -60,19 +63,24 @@ impl FullShardCheck {
         reading: watch::Receiver<MemoryReading>,
         trim_finished: Arc<Notify>,
     ) -> Self {
-        let due_at = Instant::now();
+        let all_fences_at = Instant::now();
         FullShardCheck {
             sampler,
             reading,
             trim_finished,
             marked: BTreeMap::new(),
-            due_at,
+            all_fences_at,
             pause: Duration::ZERO,
         }
     }
 
     fn is_needed(&self, nodes: &MemoryReading) -> bool {
-        nodes.values().any(is_short) || !self.marked.is_empty() || Instant::now() >= self.due_at
+        nodes.values().any(is_short) || !self.marked.is_empty() || Instant::now() >= self.all_fences_at
+    }
+
+    /// Returns the time that `reads` take from `lag.max-reads-per-second`.
+    fn price(&self, reads: u64) -> Duration {
+        Duration::from_secs(reads) / self.sampler.settings.max_reads_per_second.max(1)
     }
 }
 
@@ -93,24 +101,29 @@ impl Job for FullShardCheck {
         }
 
         let mut streams = known_streams(&self.sampler.catalog.registry);
-        for (prefix, marked) in &self.marked {
-            streams.entry(prefix.clone()).or_default().shards.extend(marked.iter());
+        for (prefix, marked) in std::mem::take(&mut self.marked) {
+            streams.entry(prefix).or_default().maybe_marked = marked;
+        }
+        let now = Instant::now();
+        if now >= self.all_fences_at {
+            let mut fence_count = 0;
+            for stream in streams.values_mut() {
+                stream.maybe_marked.extend(0..stream.shard_count);
+                fence_count += u64::from(stream.shard_count);
+            }
+            self.all_fences_at = now + ALL_FENCES_INTERVAL.max(self.price(fence_count));
         }
         let measured = Measurement::take(&self.sampler, messages, &nodes, &streams).await;
         let measured = measured.unwrap_or_else(|error| {
             tracing::debug!(%error, "failed to measure the backlogs");
             Measurement::default()
         });
-        let check = Check::new(&self.sampler, messages, &nodes, &measured);
+        let marking = Marking::new(&self.sampler, messages, &nodes, &measured);
         let updates: Vec<_> =
-            streams.iter().map(|(prefix, stream)| check.update_marks(prefix, stream)).collect();
+            streams.iter().map(|(prefix, stream)| marking.update_marks(prefix, stream)).collect();
         let marked: Vec<ShardSet> = stream::iter(updates).buffered(MAX_CONCURRENT_READS).collect().await;
 
-        let fence_count: usize = streams.values().map(|stream| stream.shards.len()).sum();
-        let reads = measured.cost + fence_count as u64;
-        let pause = Duration::from_secs(reads) / self.sampler.settings.max_reads_per_second.max(1);
-        self.pause = pause.min(MAX_INTERVAL);
-        self.due_at = Instant::now() + pause.max(MAX_INTERVAL);
+        self.pause = self.price(measured.cost).min(MAX_PAUSE);
         self.marked = streams.into_keys().zip(marked).filter(|(_, marked)| !marked.is_empty()).collect();
     }
 
@@ -126,8 +139,8 @@ struct KnownStream {
     groups: Vec<GroupKey>,
     /// The number of shards that producers route to.
     shard_count: u32,
-    /// Those shards, and the removed ones that still have a mark.
-    shards: ShardSet,
+    /// The shards whose marks this check clears, unless they are full.
+    maybe_marked: ShardSet,
 }
 
 fn known_streams(registry: &Registry) -> BTreeMap<String, KnownStream> {
@@ -135,7 +148,6 @@ fn known_streams(registry: &Registry) -> BTreeMap<String, KnownStream> {
     for group in registry.groups() {
         let Some(shard_count) = registry.stats(&group).and_then(|actor| actor.shard_count) else { continue };
         let stream = streams.entry(group.stream_prefix().to_owned()).or_default();
-        stream.shards.extend(stream.shard_count..shard_count);
         stream.shard_count = stream.shard_count.max(shard_count);
         stream.groups.push(group);
     }
@@ -144,7 +156,7 @@ fn known_streams(registry: &Registry) -> BTreeMap<String, KnownStream> {
 
 /// The memory that one group keeps in use.
 #[derive(Clone, Default)]
-struct Held {
+struct GroupBytes {
     bytes: u64,
     group: String,
 }
@@ -153,9 +165,9 @@ struct Held {
 #[derive(Default)]
 struct Measurement {
     /// The backlog of the slowest group, by stream prefix and shard. Lacks what could not be measured.
-    backlogs: BTreeMap<(String, u32), Held>,
+    backlogs: BTreeMap<(String, u32), GroupBytes>,
     /// By stream prefix and node: the dead letters of all groups, and the group that has most.
-    dead_letters: BTreeMap<String, BTreeMap<String, Held>>,
+    dead_letters: BTreeMap<String, BTreeMap<String, GroupBytes>>,
     /// By node, the bytes that default retention can still free.
     trimmable_bytes: BTreeMap<String, u64>,
     /// In the unit of `lag.max-reads-per-second`.
@@ -170,13 +182,19 @@ impl Measurement {
         streams: &BTreeMap<String, KnownStream>,
     ) -> Result<Self, StoreError> {
         let mut measured = Measurement::default();
-        let short_nodes = nodes.iter().filter(|(_, memory)| room_bytes(memory, 0).is_some());
-        let short_nodes: BTreeSet<String> = short_nodes.map(|(node, _)| node.clone()).collect();
+        let mut short_nodes = BTreeSet::new();
+        for (node, memory) in nodes {
+            if is_short(memory) && memory.usage != MemoryUsage::Hidden {
+                short_nodes.insert(node.clone());
+            }
+        }
         if short_nodes.is_empty() {
             return Ok(measured);
         }
         let settings = sampler.storage.store.all_stream_settings().await?;
-        let prefixes = Vec::from_iter(streams.keys().cloned());
+        // After a start, a stream's history must count as free before its actors have loaded it.
+        let prefixes: BTreeSet<String> = streams.keys().chain(settings.keys()).cloned().collect();
+        let prefixes = Vec::from_iter(prefixes);
         let sizes =
             messages.shard_sizes(&prefixes, &short_nodes, sampler.storage.settings.max_shard_count).await?;
         measured.cost += sizes.len() as u64;
@@ -187,28 +205,28 @@ impl Measurement {
         }
         let samples: Vec<_> = stream::iter(samples).buffer_unordered(MAX_CONCURRENT_READS).collect().await;
         for (size, sample) in samples {
-            let (Some(shard_bytes), Some(stream)) = (size.memory_bytes, streams.get(&size.prefix)) else {
-                continue;
-            };
-            let backlog = match sample {
-                Some(sample) => {
-                    measured.cost += sample.cost;
-                    let required = if size.shard < stream.shard_count { &stream.groups[..] } else { &[] };
-                    largest_backlog(&sample, shard_bytes, required)
-                }
-                None if size.length == 0 => Held::default(),
-                None => continue,
-            };
+            let Some(shard_bytes) = size.memory_bytes else { continue };
+            let shard = (size.prefix.clone(), size.shard);
+            // Without a sample, no other shard is to be blamed for this one's memory.
+            let mut needed_bytes = 0;
+            if let Some(sample) = sample {
+                measured.cost += sample.cost;
+                let routed = streams.get(&size.prefix).filter(|stream| size.shard < stream.shard_count);
+                let needs = ShardNeeds::of(&sample, shard_bytes, routed.map_or(&[], |stream| &stream.groups));
+                needed_bytes = needs.all_groups_bytes;
+                measured.backlogs.insert(shard, needs.slowest_group);
+            } else if size.length == 0 {
+                needed_bytes = shard_bytes;
+                measured.backlogs.insert(shard, GroupBytes::default());
+            }
             if settings.get(&size.prefix).is_some_and(|settings| settings.is_default_retention)
-                && size.length > 0
                 && let Some(node) = messages.node_of(&shard_key(&size.prefix, size.shard))
             {
                 *measured.trimmable_bytes.entry(node).or_default() +=
-                    shard_bytes.saturating_sub(backlog.bytes);
+                    shard_bytes.saturating_sub(needed_bytes);
             }
-            measured.backlogs.insert((size.prefix.clone(), size.shard), backlog);
         }
-        measured.add_dead_letters(messages, &short_nodes, streams).await;
+        measured.add_dead_letters(messages, &short_nodes, streams).await?;
         Ok(measured)
     }
 
@@ -217,24 +235,33 @@ impl Measurement {
         messages: &dyn MessageStore,
         short_nodes: &BTreeSet<String>,
         streams: &BTreeMap<String, KnownStream>,
-    ) {
+    ) -> Result<(), StoreError> {
         let mut reads = Vec::new();
         for group in streams.values().flat_map(|stream| &stream.groups) {
             let key = dead_letter_key(group);
             if let Some(node) = messages.node_of(&key).filter(|node| short_nodes.contains(node)) {
-                reads.push(async move { (messages.key_memory(&key).await.unwrap_or(0), group, node) });
+                reads.push(async move {
+                    match messages.key_memory(&key).await {
+                        Ok(bytes) => Ok((bytes, group, node)),
+                        // A key that is denied must not keep the other streams from being measured.
+                        Err(StoreError::Rejected(_)) => Ok((0, group, node)),
+                        Err(error) => Err(error),
+                    }
+                });
             }
         }
         self.cost += reads.len() as u64;
-        let mut sizes: Vec<_> = stream::iter(reads).buffer_unordered(MAX_CONCURRENT_READS).collect().await;
+        let mut sizes: Vec<_> =
+            stream::iter(reads).buffer_unordered(MAX_CONCURRENT_READS).try_collect().await?;
         // The largest comes last, so that its group is the one that is named.
         sizes.sort_unstable();
         for (bytes, group, node) in sizes {
             let on_node = self.dead_letters.entry(group.stream_prefix().to_owned()).or_default();
-            let held = on_node.entry(node).or_default();
-            held.bytes += bytes;
-            group.consumer_group().clone_into(&mut held.group);
+            let letters = on_node.entry(node).or_default();
+            letters.bytes += bytes;
+            group.consumer_group().clone_into(&mut letters.group);
         }
+        Ok(())
     }
 }
 
@@ -249,20 +276,39 @@ async fn sample_unless_empty(messages: &dyn MessageStore, size: &ShardSize) -> O
     }
 }
 
-/// Returns the slowest group's share of `shard_bytes`. A `required` group that is missing needs all of it.
-fn largest_backlog(sample: &StreamSample, shard_bytes: u64, required: &[GroupKey]) -> Held {
-    let mut counts = BTreeMap::new();
-    for group in required {
-        counts.insert(group.consumer_group(), sample.length);
+/// The memory of a shard's unacknowledged messages.
+struct ShardNeeds {
+    slowest_group: GroupBytes,
+    /// At most this much is needed by some group. Each can have other messages pending.
+    all_groups_bytes: u64,
+}
+
+impl ShardNeeds {
+    /// Divides up `shard_bytes`. A `required` group that is missing needs all of it.
+    fn of(sample: &StreamSample, shard_bytes: u64, required: &[GroupKey]) -> Self {
+        let missing = GroupSample { unread: sample.length, ..GroupSample::default() };
+        let mut groups: BTreeMap<&str, &GroupSample> =
+            required.iter().map(|group| (group.consumer_group(), &missing)).collect();
+        groups.extend(sample.groups.iter().map(|(name, group)| (name.as_str(), group)));
+
+        let bytes_of = |count: u64| {
+            let share = count.min(sample.length) as f64 / sample.length.max(1) as f64;
+            (shard_bytes as f64 * share) as u64
+        };
+        let mut slowest_group = GroupBytes::default();
+        let mut most_unread = 0;
+        let mut all_pending: u64 = 0;
+        for (name, group) in groups {
+            let unread = estimate_unread(sample, group);
+            most_unread = most_unread.max(unread);
+            all_pending = all_pending.saturating_add(group.pending);
+            let bytes = bytes_of(unread.saturating_add(group.pending));
+            if bytes > slowest_group.bytes {
+                slowest_group = GroupBytes { bytes, group: name.to_owned() };
+            }
+        }
+        ShardNeeds { slowest_group, all_groups_bytes: bytes_of(most_unread.saturating_add(all_pending)) }
     }
-    for (name, group) in &sample.groups {
-        counts.insert(name, estimate_unread(sample, group).saturating_add(group.pending));
-    }
-    let Some((group, count)) = counts.into_iter().max_by_key(|(_, count)| *count) else {
-        return Held::default();
-    };
-    let share = count.min(sample.length) as f64 / sample.length.max(1) as f64;
-    Held { bytes: (shard_bytes as f64 * share) as u64, group: group.to_owned() }
 }
 
 /// Returns a group's unread messages. A sample counts only the first of many, so the rest is an estimate.
@@ -279,7 +325,8 @@ fn estimate_unread(sample: &StreamSample, group: &GroupSample) -> u64 {
         let unread_ms = span(group.next_id?, sample.last_generated_id?);
         Some((sample.length as f64 * unread_ms / (read_ms + unread_ms)) as u64)
     };
-    reported.or_else(by_time).unwrap_or(0).max(group.unread)
+    // A sample of large messages has no times. After trimming, such a shard has little but its backlog.
+    reported.or_else(by_time).unwrap_or(sample.length).max(group.unread)
 }
 
 /// Returns the bytes that one stream may hold on a node, or `None` unless the node is short of memory even
@@ -287,7 +334,7 @@ fn estimate_unread(sample: &StreamSample, group: &GroupSample) -> u64 {
 fn room_bytes(memory: &NodeMemory, trimmable_bytes: u64) -> Option<u64> {
     let MemoryUsage::Limited { used_bytes, max_bytes } = memory.usage else { return None };
     let used_bytes = used_bytes.saturating_sub(trimmable_bytes);
-    if !is_short(&NodeMemory { usage: MemoryUsage::Limited { used_bytes, max_bytes }, ..memory.clone() }) {
+    if !is_above_threshold(used_bytes, max_bytes) {
         return None;
     }
     if memory.evicts_keys {
@@ -308,7 +355,7 @@ enum Verdict {
 }
 
 /// Applies one measurement to the marks.
-struct Check<'a> {
+struct Marking<'a> {
     sampler: &'a Sampler,
     messages: &'a dyn MessageStore,
     nodes: &'a MemoryReading,
@@ -317,7 +364,7 @@ struct Check<'a> {
     rooms: BTreeMap<&'a str, u64>,
 }
 
-impl<'a> Check<'a> {
+impl<'a> Marking<'a> {
     fn new(
         sampler: &'a Sampler,
         messages: &'a dyn MessageStore,
@@ -329,7 +376,7 @@ impl<'a> Check<'a> {
             let trimmable_bytes = measured.trimmable_bytes.get(node).copied().unwrap_or(0);
             rooms.extend(room_bytes(memory, trimmable_bytes).map(|room| (node.as_str(), room)));
         }
-        Check { sampler, messages, nodes, measured, rooms }
+        Marking { sampler, messages, nodes, measured, rooms }
     }
 
     /// Sets and clears the marks of one stream. Returns the shards that then have one.
@@ -338,10 +385,10 @@ impl<'a> Check<'a> {
         let mut with_room = ShardSet::new();
         let mut unmeasured = ShardSet::new();
         for (node, shards) in self.shards_by_node(prefix, stream) {
-            let routed = shards.iter().filter(|shard| *shard < stream.shard_count).count();
-            for shard in shards.iter() {
-                let is_removed = shard >= stream.shard_count;
-                match if is_removed { Verdict::HasRoom } else { self.judge(prefix, shard, &node, routed) } {
+            let routed: ShardSet = shards.iter().filter(|shard| *shard < stream.shard_count).collect();
+            with_room.extend(shards.minus(&routed).iter());
+            for shard in routed.iter() {
+                match self.judge(prefix, shard, &node, routed.len()) {
                     Verdict::Full { cause, node } => full.entry((cause, node)).or_default().insert(shard),
                     Verdict::HasRoom => with_room.insert(shard),
                     Verdict::Unmeasured => unmeasured.insert(shard),
@@ -360,6 +407,7 @@ impl<'a> Check<'a> {
             }
         }
         for (shards, min_age) in [(with_room, Duration::ZERO), (unmeasured, MARK_LIFETIME)] {
+            let shards = shards.iter().filter(|shard| stream.maybe_marked.contains(*shard)).collect();
             let kept = self.messages.clear_full_marks(prefix, &shards, min_age).await;
             marked.extend(kept.inspect_err(log).unwrap_or_default().iter());
         }
@@ -369,7 +417,7 @@ impl<'a> Check<'a> {
     /// Leaves out the nodes that have not replied, because waiting for them would delay the others.
     fn shards_by_node(&self, prefix: &str, stream: &KnownStream) -> BTreeMap<String, ShardSet> {
         let mut by_node: BTreeMap<String, ShardSet> = BTreeMap::new();
-        for shard in stream.shards.iter() {
+        for shard in (0..stream.shard_count).chain(stream.maybe_marked.iter()) {
             let node = self.messages.node_of(&shard_key(prefix, shard));
             if let Some(node) = node.filter(|node| self.nodes.contains_key(node)) {
                 by_node.entry(node).or_default().insert(shard);
@@ -382,10 +430,10 @@ impl<'a> Check<'a> {
     fn judge(&self, prefix: &str, shard: u32, node: &str, shards_on_node: usize) -> Verdict {
         let dead_letters = self.measured.dead_letters.get(prefix);
         // On a cluster, the shards of every node add to the same dead letters.
-        for (other_node, held) in dead_letters.into_iter().flatten() {
-            if self.rooms.get(other_node.as_str()).is_some_and(|room| held.bytes > *room) {
+        for (other_node, letters) in dead_letters.into_iter().flatten() {
+            if self.rooms.get(other_node.as_str()).is_some_and(|room| letters.bytes > *room) {
                 return Verdict::Full {
-                    cause: FullCause::DeadLetters(held.group.clone()),
+                    cause: FullCause::DeadLetters(letters.group.clone()),
                     node: other_node.clone(),
                 };
             }
@@ -415,11 +463,11 @@ impl<'a> Check<'a> {
 #[derive(Default)]
 pub(super) struct FullShards {
     /// By stream prefix.
-    findings: BTreeMap<String, BTreeMap<FullCause, Finding>>,
+    findings: BTreeMap<String, BTreeMap<FullCause, MarkedShards>>,
 }
 
 #[derive(Default)]
-struct Finding {
+struct MarkedShards {
     /// When each shard was last marked.
     shards: BTreeMap<u32, Instant>,
     /// The nodes that were short of memory.
