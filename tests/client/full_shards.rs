@@ -59,11 +59,17 @@ async fn backlog_is_refused_and_reported_until_it_has_shrunk() {
     let fixture = Fixture::start();
     let orders = fixture.create("orders").await;
     let clicks = fixture.create("clicks").await;
-    while fixture.used_percent() < 84 {
-        orders.publish_batch((0..200).map(|number| message(&number.to_string(), number)).collect()).await;
-    }
     let publish = async |producer: &Producer| producer.publish("key", "data").await;
-    wait_until("the stream is refused", async || publish(&orders).await.is_err()).await;
+    wait_until("the stream is refused", async || {
+        while fixture.used_percent() < 84 {
+            let batch = (0..200).map(|number| message(&number.to_string(), number)).collect();
+            if orders.publish_batch(batch).await.iter().any(Result::is_err) {
+                break;
+            }
+        }
+        publish(&orders).await.is_err()
+    })
+    .await;
 
     let error = publish(&orders).await.unwrap_err();
     assert!(matches!(error, PublishError::OutOfMemory { .. }) && error.is_retryable(), "{error:?}");
@@ -108,7 +114,10 @@ mod long {
             for outcome in producer.publish_batch(batch).await {
                 match outcome {
                     Ok(_) => counts.accepted += 1,
-                    Err(_) => counts.refused += 1,
+                    Err(PublishError::OutOfMemory { .. } | PublishError::EarlierFailed { .. }) => {
+                        counts.refused += 1
+                    }
+                    Err(error) => panic!("{error}"),
                 }
             }
         }
