@@ -189,11 +189,13 @@ fn apply(step: &mut Step<'_>, sessions: &mut Sessions, calls: &mut Calls, event:
 
 /// Logs when keys wait because every handler is taken. This needs no timer, because each session has one for
 /// its report.
+///
+/// A tenant that waits only for its own calls harms no other. It is reported as a backlog, with its name.
 fn observe_handlers(step: &mut Step<'_>, calls: &Calls) {
     let consumer = &mut *step.consumer;
     let lacks_handlers = consumer.idle_handlers == 0 && consumer.scheduler.has_work_besides_retries();
     let handlers = HandlerUse {
-        has_waiting_key: lacks_handlers || consumer.scheduler.keeps_handlers_from_tenants(),
+        has_waiting_key: lacks_handlers || consumer.scheduler.keeps_handlers_from_several_tenants(),
         taken: calls.taken_handlers(),
         usable: (consumer.settings.concurrency as usize).saturating_sub(consumer.idle_handlers),
     };

@@ -17,7 +17,7 @@ use super::running::{RunningBatches, StartedBatch};
 use super::shard::Shard;
 use super::slot::{Disposition, Failure, Pool, Slot};
 use super::tenant_queue::TenantQueue;
-use crate::model::ids::ShardId;
+use crate::model::ids::{ShardId, TenantId};
 use crate::model::settings::{BatchLimits, Settings};
 use crate::model::watermarks::Watermarks;
 
@@ -315,6 +315,20 @@ impl Scheduler {
     pub(crate) fn keeps_handlers_from_tenants(&self) -> bool {
         let is_kept_waiting = |lane| !self.lanes[lane].is_empty() && !self.has_work_in(lane);
         is_kept_waiting(Lane::Tenant) || is_kept_waiting(Lane::Backlog)
+    }
+
+    /// Like [`Self::keeps_handlers_from_tenants`], but false while all waiting keys belong to one tenant.
+    pub(crate) fn keeps_handlers_from_several_tenants(&self) -> bool {
+        if !self.keeps_handlers_from_tenants() {
+            return false;
+        }
+        let mut tenants = self.lanes[Lane::Tenant].tenants().chain(self.lanes[Lane::Backlog].tenants());
+        tenants.next().is_some_and(|first| tenants.any(|tenant| tenant != first))
+    }
+
+    /// Returns whether a tenant runs as many calls as it may.
+    pub(crate) fn is_tenant_at_limit(&self, tenant: TenantId) -> bool {
+        !self.calls.has_room_for_tenant(Some(tenant))
     }
 
     fn has_work_in(&self, lane: Lane) -> bool {

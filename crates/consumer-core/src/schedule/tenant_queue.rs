@@ -36,6 +36,11 @@ impl<K: Copy + Eq + Hash> TenantQueue<K> {
         self.tenants.is_empty()
     }
 
+    /// Returns the tenants that have a ready key.
+    pub(super) fn tenants(&self) -> impl Iterator<Item = Option<TenantId>> {
+        self.turns.keys(QueueOrder::Fair)
+    }
+
     /// Returns the ready keys, in no order.
     #[cfg(test)]
     pub(super) fn keys(&self) -> impl Iterator<Item = K> {

@@ -290,7 +290,9 @@ impl Reporter {
             has_unread: shard.buffer.has_unread(),
             unlisted_id: shard.buffer.oldest_unlisted().filter(|_| !mutant!(UnlistedKeysNotReported)),
             keys: summary.keys,
-            tenants: shard.buffer.tenant_report(),
+            tenants: shard
+                .buffer
+                .tenant_report(|tenant| context.consumer.scheduler.is_tenant_at_limit(tenant)),
             queued_id,
             ..context.empty_report(coverage)
         }

@@ -20,7 +20,7 @@ pub(crate) struct HandlerUse {
     pub(crate) has_waiting_key: bool,
     /// The handlers that are in a call.
     pub(crate) taken: usize,
-    /// The configured number, less those that are kept from a tenant. An application that asks for its
+    /// The configured number, less those that are kept from tenants. An application that asks for its
     /// messages can have more.
     pub(crate) usable: usize,
 }

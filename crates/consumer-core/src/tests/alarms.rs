@@ -151,19 +151,3 @@ fn keys_are_recent_only_from_their_first_call() {
         assert_eq!(world.settled_report(consumer).harmed, Some(expected));
     }
 }
-
-#[test]
-fn hanging_calls_of_a_lone_tenant_are_reported_although_a_handler_is_kept_free() {
-    let mut world = World { has_tenant: true, ..World::default() };
-    let consumer = world.start("abcde");
-    world.handle(consumer, Event::HandlersChanged { concurrency: 4, key_batch_size: None });
-    let [Some(first), Some(_), Some(_), None] = [(); 4].map(|()| world.take(consumer, CallKind::Handler))
-    else {
-        panic!("three of four handlers must get a call");
-    };
-    world.end(consumer, first, &Outcome::Handled);
-    world.take(consumer, CallKind::Handler).unwrap();
-
-    world.wait(consumer, 5 * SECOND);
-    assert_eq!(world.settled_report(consumer).handlers_taken.map(|handlers| handlers.count), Some(3));
-}

@@ -32,7 +32,7 @@ const ASSUMED_MESSAGE_TIME: Duration = Duration::from_millis(1);
 /// A tenant that has waiting messages in the shard.
 #[derive(Debug, Default)]
 pub(super) struct Tenant {
-    /// The start of its name, once it has had several waiting messages.
+    /// The start of its name, once one of its messages has been in memory.
     name: Option<FieldText>,
     /// The sum over its queues.
     pub(super) demand: Demand,
@@ -128,7 +128,6 @@ impl Tenants {
         if tenant.backlog() == 0 {
             self.by_id.remove(&id);
         } else if tenant.name.is_none()
-            && tenant.backlog() > 1
             && let Some(separator) = &self.separator
             && let Some(key) = queue.slots().front().and_then(|slot| slot.entry.key())
         {
@@ -160,10 +159,14 @@ impl Buffer {
     }
 
     /// Describes the tenants with the most waiting messages, if any has a backlog.
-    pub(crate) fn tenant_report(&self) -> Option<TenantReport> {
+    ///
+    /// A single message is a backlog if its tenant `is_at_limit`, which means that it may start no call.
+    pub(crate) fn tenant_report(&self, is_at_limit: impl Fn(TenantId) -> bool) -> Option<TenantReport> {
         let separator = self.tenants.separator.clone()?;
-        let mut largest: Vec<(&TenantId, &Tenant)> =
-            self.tenants.by_id.iter().filter(|(_, tenant)| tenant.backlog() >= MIN_REPORTED_LENGTH).collect();
+        let has_backlog = |(id, tenant): &(&TenantId, &Tenant)| {
+            tenant.backlog() >= MIN_REPORTED_LENGTH || is_at_limit(**id)
+        };
+        let mut largest: Vec<(&TenantId, &Tenant)> = self.tenants.by_id.iter().filter(has_backlog).collect();
         largest.sort_unstable_by_key(|(id, tenant)| (Reverse(tenant.backlog()), **id));
         let (_, first) = largest.first()?;
         let mut oldest = self.oldest_unlisted_by_tenant();

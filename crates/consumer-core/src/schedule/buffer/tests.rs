@@ -337,7 +337,7 @@ fn tenant_with_one_key_is_reported_while_it_waits_and_while_it_runs() {
             shard.push(number);
         }
         let check = |shard: &Shard, waiting: u64| {
-            let report = shard.buffer.tenant_report().unwrap();
+            let report = shard.buffer.tenant_report(|_| false).unwrap();
             assert_eq!(report.largest.unwrap().0, name.as_bytes());
             assert_eq!(report.backlogs[0].hash, key_hash(name.as_bytes()));
             assert_eq!(report.backlogs[0].waiting, waiting);

@@ -8,10 +8,10 @@ mod group;
 use std::ops::Range;
 use std::time::Duration;
 
-use rsc_consumer_core::service::{End, HOUR, MILLISECOND, Message, Options};
+use rsc_consumer_core::service::{End, FIRST_HEALTHY_KEY, HOUR, MILLISECOND, Message, Options};
 use rsc_consumer_core::{BatchLimits, Order};
 use rsc_protocol::hash::key_hash;
-use rsc_protocol::problems::ProblemKind::{self, Declining, Failing, Stalled};
+use rsc_protocol::problems::ProblemKind::{self, Behind, Declining, Failing, Stalled};
 
 use self::group::{Group, MEMBERS};
 
@@ -190,6 +190,29 @@ fn hanging_handlers_page() {
     options.settings.concurrency = 200;
     options.settings.handler_timeout = seconds(15);
     assert_pages(Failing, &options, &traffic(1.0, END, hanging));
+}
+
+/// The keys of the tenant "0" come first, and those of the tenant "1" begin with [`FIRST_HEALTHY_KEY`].
+#[test]
+fn one_hanging_tenant_is_named_in_a_warning_but_two_page() {
+    let options = Options::with(|settings| settings.tenant_separator = Some(":".to_owned()));
+    let hanging = |first_key: usize, keys_per_member: usize| {
+        steady((keys_per_member * MEMBERS) as f64, START..START + 1, |number| {
+            Message::healthy(first_key + number, HOUR)
+        })
+    };
+    for keys_per_member in [13, 100] {
+        let mut group = Group::start(&options, &hanging(0, keys_per_member));
+        let sample = group.run_until(START + 50);
+        assert!(!sample.notices.is_empty());
+        for warning in &sample.notices {
+            let tenant = sample.largest_tenant(warning.shards.iter()).map(|name| name.0);
+            assert_eq!((warning.kind, tenant), (Behind, Some(b"0".to_vec())), "{warning:?}");
+        }
+        group.run_until(END);
+        assert_eq!(group.errors, []);
+    }
+    assert_pages(Stalled, &options, &[hanging(0, 100), hanging(FIRST_HEALTHY_KEY, 100)].concat());
 }
 
 #[test]
