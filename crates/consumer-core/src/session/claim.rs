@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use rsc_protocol::monitoring::EntryId;
 
-use super::ack_check::{AckCheck, AckStatus};
 use super::context::Context;
+use super::lookup::Lookup;
 use crate::interface::error::RequestError;
 use crate::interface::notice::Notice;
 use crate::interface::request::{Reply, Request};
@@ -179,7 +179,7 @@ impl KeyRead {
     }
 }
 
-/// The loading of pending messages. It also acknowledges those that were deleted, as Redis 7 does itself.
+/// The loading of pending messages. It also acknowledges those that were deleted.
 #[derive(Debug)]
 pub(super) struct Claim {
     task: Task,
@@ -187,16 +187,8 @@ pub(super) struct Claim {
     /// Those of the messages that another consumer had, in order.
     foreign: Vec<EntryId>,
     claimed: Vec<Slot>,
-    state: State,
-}
-
-/// The step of a claim whose reply is awaited. The later ones account for the messages that Redis has omitted.
-#[derive(Debug)]
-enum State {
-    Claiming,
-    FindingDeleted { omitted: Vec<EntryId> },
-    AcknowledgingDeleted { not_pending: Vec<EntryId> },
-    Checking(AckCheck),
+    /// Accounts for the messages that Redis has omitted, once it has answered the claim.
+    lookup: Option<Lookup>,
 }
 
 impl Claim {
@@ -222,65 +214,36 @@ impl Claim {
         };
         let request = Request::Claim(messages.iter().map(|(id, attempts)| (*id, stored(attempts))).collect());
         context.send(task, request);
-        Claim { task, messages, foreign: Vec::new(), claimed: Vec::new(), state: State::Claiming }
+        Claim { task, messages, foreign: Vec::new(), claimed: Vec::new(), lookup: None }
     }
 
     /// Returns the messages that are still pending, in order, unless it has sent a further request or the
     /// session has to start over.
-    ///
-    /// Each deletion is confirmed first, because `XCLAIM` can omit a message for other reasons. A message
-    /// that was read from a master which has since lost its last writes looks deleted too.
     pub(super) fn on_reply(
         &mut self,
         context: &mut Context<'_>,
         reply: Reply,
     ) -> Result<Option<Vec<Slot>>, RequestError> {
-        let next = match (std::mem::replace(&mut self.state, State::Claiming), reply) {
-            (State::Claiming, Reply::Entries(entries)) => {
+        match (&mut self.lookup, reply) {
+            (None, Reply::Entries(entries)) => {
                 let omitted = self.take_entries(context, entries);
-                self.find_deleted(context, omitted)
-            }
-            (State::FindingDeleted { omitted }, Reply::Ids(deleted)) => {
-                let not_pending = omitted.into_iter().filter(|id| !deleted.contains(id)).collect();
-                if acknowledge_deleted(context, self.task, deleted) {
-                    Some(State::AcknowledgingDeleted { not_pending })
-                } else {
-                    self.check_acknowledged(context, not_pending)
+                if !omitted.is_empty() {
+                    self.lookup = Some(Lookup::start_after_claim(context, self.task, omitted));
+                    return Ok(None);
                 }
             }
-            (State::AcknowledgingDeleted { not_pending }, Reply::Done) => {
-                self.check_acknowledged(context, not_pending)
+            (None, _) => return Err(RequestError::wrong_reply()),
+            (Some(lookup), reply) => {
+                if lookup.on_reply(context, reply)?.is_none() {
+                    return Ok(None);
+                }
             }
-            (State::Checking(check), reply) => match check.on_reply(context, reply)? {
-                AckStatus::Confirmed => None,
-                AckStatus::Unconfirmed => Some(State::Checking(check)),
-            },
-            _ => return Err(RequestError::wrong_reply()),
-        };
-        if let Some(next) = next {
-            self.state = next;
-            return Ok(None);
         }
         let is_foreign = |slot: &&Slot| self.foreign.binary_search(&slot.entry.position).is_ok();
         let foreign = self.claimed.iter().filter(is_foreign).count();
         context.session.fence.has_claimed_foreign |= foreign > 0;
         context.report(Notice::MessagesClaimed { foreign, own: self.claimed.len() - foreign });
         Ok(Some(std::mem::take(&mut self.claimed)))
-    }
-
-    fn find_deleted(&self, context: &mut Context<'_>, omitted: Vec<EntryId>) -> Option<State> {
-        if omitted.is_empty() {
-            return None;
-        }
-        context.send(self.task, Request::FindDeleted(omitted.clone()));
-        Some(State::FindingDeleted { omitted })
-    }
-
-    fn check_acknowledged(&self, context: &mut Context<'_>, not_pending: Vec<EntryId>) -> Option<State> {
-        if not_pending.is_empty() {
-            return None;
-        }
-        Some(State::Checking(AckCheck::start(context, self.task, not_pending)))
     }
 
     /// Keeps the claimed messages, and returns the IDs of the others.
@@ -303,13 +266,4 @@ pub(super) fn to_slot(context: &Context<'_>, mut entry: Entry, attempts: Attempt
         entry.use_key_field(name);
     }
     context.rules().slot(entry, attempts)
-}
-
-/// Acknowledges pending entries whose messages no longer exist, and returns whether there are any.
-pub(super) fn acknowledge_deleted(context: &mut Context<'_>, task: Task, deleted: Vec<EntryId>) -> bool {
-    let Some(&first_id) = deleted.first() else { return false };
-    let is_first = !std::mem::replace(&mut context.session.has_reported_deletion, true);
-    context.report(Notice::MessagesDeleted { first_id, messages: deleted.len(), is_first });
-    context.send(task, Request::AcknowledgeDeleted(deleted));
-    true
 }

@@ -7,9 +7,8 @@ use std::time::Duration;
 
 use rsc_protocol::monitoring::EntryId;
 
-use super::ack_check::{AckCheck, AckStatus};
-use super::claim;
 use super::context::Context;
+use super::lookup::Lookup;
 use crate::interface::action::Action;
 use crate::interface::request::{Answer, Reply, Request};
 use crate::model::ids::Task;
@@ -83,8 +82,7 @@ enum Waiter {
 #[derive(Debug)]
 enum State {
     ComparingEpoch(u64),
-    LookingUp,
-    Checking(AckCheck),
+    LookingUp(Lookup),
 }
 
 /// The state of a [`Check`] after an answer.
@@ -132,8 +130,8 @@ impl WaitChecker {
 impl Check {
     fn of_held_key(context: &mut Context<'_>) -> Option<Self> {
         let (id, queue_id) = context.shard().buffer.oldest_held()?;
-        context.send(Task::WaitChecker, Request::FindDeleted(vec![id]));
-        Some(Check { id, waiter: Waiter::HeldKey(queue_id), state: State::LookingUp })
+        let lookup = Lookup::start_with_deleted(context, Task::WaitChecker, vec![id]);
+        Some(Check { id, waiter: Waiter::HeldKey(queue_id), state: State::LookingUp(lookup) })
     }
 
     fn of_waiting_shard(context: &mut Context<'_>) -> Option<Self> {
@@ -144,42 +142,30 @@ impl Check {
 
     fn on_answer(&mut self, context: &mut Context<'_>, answer: Answer) -> Progress {
         let id = self.id;
-        if let State::ComparingEpoch(epoch) = self.state {
-            // A fence that has disappeared since will be restored, so it does not end the wait.
-            if fence_epoch(context, &answer).is_some_and(|fence_epoch| fence_epoch < epoch) {
-                context.update_shard(|shard| shard.buffer.stop_awaiting(id));
-                return Progress::WaitEnded;
-            }
-            context.send(Task::WaitChecker, Request::FindDeleted(vec![id]));
-            self.state = State::LookingUp;
-            return Progress::Checking;
-        }
-        let is_removed = match (&self.state, answer) {
-            (State::Checking(check), Ok(reply)) => match check.on_reply(context, reply) {
-                Ok(AckStatus::Confirmed) => true,
-                Ok(AckStatus::Unconfirmed) => return Progress::Checking,
-                Err(_) => false,
-            },
-            (_, Ok(Reply::Ids(deleted))) => {
-                if !claim::acknowledge_deleted(context, Task::WaitChecker, deleted) {
-                    context.send(Task::WaitChecker, Request::LookUpPending(vec![id]));
+        match (&mut self.state, answer) {
+            (State::ComparingEpoch(epoch), answer) => {
+                // A fence that has disappeared since will be restored, so it does not end the wait.
+                if fence_epoch(context, &answer).is_some_and(|fence_epoch| fence_epoch < *epoch) {
+                    context.update_shard(|shard| shard.buffer.stop_awaiting(id));
+                    return Progress::WaitEnded;
                 }
-                return Progress::Checking;
+                self.state =
+                    State::LookingUp(Lookup::start_with_deleted(context, Task::WaitChecker, vec![id]));
+                Progress::Checking
             }
-            (_, Ok(Reply::Pending(rows))) if rows.is_empty() => {
-                self.state = State::Checking(AckCheck::start(context, Task::WaitChecker, vec![id]));
-                return Progress::Checking;
+            (State::LookingUp(lookup), answer) => {
+                match answer.and_then(|reply| lookup.on_reply(context, reply)) {
+                    Ok(None) => Progress::Checking,
+                    Ok(Some(conclusion)) if conclusion.gone.contains(&id) => {
+                        context.update_shard(|shard| match self.waiter {
+                            Waiter::HeldKey(queue_id) => shard.forget([(id, queue_id)]),
+                            Waiter::Shard => shard.remove_awaited(id),
+                        });
+                        Progress::WaitEnded
+                    }
+                    Ok(Some(_)) | Err(_) => Progress::StillWaiting,
+                }
             }
-            (_, Ok(Reply::Done)) => true,
-            _ => false,
-        };
-        if !is_removed {
-            return Progress::StillWaiting;
         }
-        context.update_shard(|shard| match self.waiter {
-            Waiter::HeldKey(queue_id) => shard.forget([(id, queue_id)]),
-            Waiter::Shard => shard.remove_awaited(id),
-        });
-        Progress::WaitEnded
     }
 }

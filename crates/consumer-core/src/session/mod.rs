@@ -18,14 +18,13 @@
 //! | [`skipper`] | Dead-letters or discards the messages that an operator has skipped |
 //! | [`fetcher`] | Loads parked messages again |
 //! | [`claim`] | Finds and claims pending messages for the reader, the skipper and the fetcher |
-//! | [`ack_check`] | Finds out why a message is no longer pending |
+//! | [`lookup`] | Finds out whether a message is still pending, and if not, why |
 //! | [`completion`] | Stores a dead letter, or the end of a suspect's attempt |
 //! | [`dead_letters`] | Stores dead letters for the skipper and the completions |
 //! | [`acks`] | Acknowledges finished messages |
 //! | [`fence`] | Sends the requests that only the shard's owner may send |
 //! | [`context`], [`key_list`], [`failed_keys`], [`fence_entry`] | Hold the state that the tasks share |
 
-mod ack_check;
 mod acks;
 mod claim;
 mod completion;
@@ -40,6 +39,7 @@ mod fetcher;
 mod first_pass;
 mod handoff;
 mod key_list;
+mod lookup;
 mod reader;
 mod reporter;
 mod retained;

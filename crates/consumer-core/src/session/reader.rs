@@ -10,11 +10,11 @@ use rsc_protocol::backoff::Backoff;
 use rsc_protocol::envelope;
 use rsc_protocol::monitoring::EntryId;
 
-use super::ack_check::{AckCheck, AckStatus};
 use super::claim::{self, Claim, KeyRead, PendingScan, Selection};
 use super::context::Context;
 use super::fence_entry::Comparison;
 use super::first_pass::FirstPass;
+use super::lookup::{Conclusion, Lookup};
 use super::retained::RetainedWatch;
 use super::sweep::Sweep;
 use super::takeover::Takeover;
@@ -93,14 +93,9 @@ enum State {
     StoringAttempts,
     TakingOver(Takeover),
     PollingRecords,
-    /// The next three precede the claim of the messages that are no longer retained.
+    /// The next two precede the claim of the messages that are no longer retained.
     ReadingRequests,
-    LookingUpEnded(BTreeSet<EntryId>),
-    /// Confirms that the ended messages which are no longer pending were acknowledged.
-    CheckingEnded {
-        check: AckCheck,
-        to_claim: Vec<PendingEntry>,
-    },
+    LookingUpEnded(Lookup),
     AwaitingMemory {
         load: Load,
         count: usize,
@@ -466,15 +461,15 @@ impl Reader {
                 // The scan has yet to reach the others, and claims them in their order. After a lost read, this
                 // also keeps the session from starting over a second time.
                 let ended: BTreeSet<_> = self.retained.ended().filter(|id| *id <= self.known_up_to).collect();
-                let request = Request::LookUpPending(ended.iter().copied().collect());
-                self.send(context, request, State::LookingUpEnded(ended));
+                let lookup = Lookup::start(context, Task::Reader, ended.into_iter().collect());
+                self.state = State::LookingUpEnded(lookup);
             }
-            (State::LookingUpEnded(ended), Ok(Reply::Pending(pending))) => {
-                self.check_ended(context, ended, pending);
-            }
-            (State::CheckingEnded { check, to_claim }, Ok(reply)) => match check.on_reply(context, reply)? {
-                AckStatus::Confirmed => self.claim_ended(context, to_claim),
-                AckStatus::Unconfirmed => self.state = State::CheckingEnded { check, to_claim },
+            (State::LookingUpEnded(mut lookup), Ok(reply)) => match lookup.on_reply(context, reply)? {
+                Some(Conclusion { mut pending, .. }) => {
+                    pending.retain(|row| context.shard().may_claim(row.id));
+                    self.claim_ended(context, pending);
+                }
+                None => self.state = State::LookingUpEnded(lookup),
             },
             (State::Listing { list, scan, count }, Ok(Reply::Pending(page))) => {
                 self.on_page(context, list, scan, &page, count);
@@ -533,25 +528,6 @@ impl Reader {
         } else {
             self.state = State::Claiming(Claim::of_rows(context, Task::Reader, &to_claim), source);
         }
-    }
-
-    /// Finds out why some of the `ended` messages are not `pending`, before it claims the others.
-    fn check_ended(
-        &mut self,
-        context: &mut Context<'_>,
-        ended: BTreeSet<EntryId>,
-        mut pending: Vec<PendingEntry>,
-    ) {
-        let mut not_pending = ended;
-        for row in &pending {
-            not_pending.remove(&row.id);
-        }
-        pending.retain(|row| context.shard().may_claim(row.id));
-        if not_pending.is_empty() {
-            return self.claim_ended(context, pending);
-        }
-        let check = AckCheck::start(context, Task::Reader, not_pending.into_iter().collect());
-        self.state = State::CheckingEnded { check, to_claim: pending };
     }
 
     /// Claims the next page of what former owners have left pending, or else frees their keys.

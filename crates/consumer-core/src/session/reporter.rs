@@ -11,10 +11,10 @@ use rsc_protocol::key_requests::KeyRequest;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::pending::ShardReport;
 
-use super::ack_check::{AckCheck, AckStatus};
 use super::context::Context;
 use super::fence;
 use super::key_list::ListUpdate;
+use super::lookup::Lookup;
 use super::reader::Reader;
 use super::skipper::{Skipper, apply_skips};
 use crate::interface::error::RequestError;
@@ -54,9 +54,7 @@ enum State {
     /// If as many messages are pending as the session expects, no other client has acknowledged one.
     Counting,
     /// Finds those of the messages waiting for a retry that are no longer pending.
-    LookingUp(BTreeMap<EntryId, QueueId>),
-    /// Confirms that another client has acknowledged them.
-    Checking(AckCheck, BTreeMap<EntryId, QueueId>),
+    LookingUp(Lookup, BTreeMap<EntryId, QueueId>),
     ReadingRequests {
         sent_under: Watermarks,
     },
@@ -147,26 +145,17 @@ impl Reporter {
             (State::Counting, Ok(Reply::PendingCount(_))) => {
                 let retried = context.shard().buffer.retried_messages(self.next_lookup);
                 self.next_lookup = retried.next;
-                context
-                    .send(Task::Reporter, Request::LookUpPending(retried.messages.keys().copied().collect()));
-                self.state = State::LookingUp(retried.messages);
+                let lookup =
+                    Lookup::start(context, Task::Reporter, retried.messages.keys().copied().collect());
+                self.state = State::LookingUp(lookup, retried.messages);
             }
-            (State::LookingUp(mut retried), Ok(Reply::Pending(rows))) => {
-                for row in rows {
-                    retried.remove(&row.id);
-                }
-                if retried.is_empty() {
-                    return self.read_requests(context, reader, skipper);
-                }
-                let check = AckCheck::start(context, Task::Reporter, retried.keys().copied().collect());
-                self.state = State::Checking(check, retried);
-            }
-            (State::Checking(check, not_pending), Ok(reply)) => match check.on_reply(context, reply) {
-                Ok(AckStatus::Confirmed) => {
-                    context.update_shard(|shard| shard.forget(not_pending));
+            (State::LookingUp(mut lookup, retried), Ok(reply)) => match lookup.on_reply(context, reply) {
+                Ok(Some(conclusion)) => {
+                    let gone = conclusion.gone.into_iter().filter_map(|id| Some((id, *retried.get(&id)?)));
+                    context.update_shard(|shard| shard.forget(gone));
                     self.read_requests(context, reader, skipper);
                 }
-                Ok(AckStatus::Unconfirmed) => self.state = State::Checking(check, not_pending),
+                Ok(None) => self.state = State::LookingUp(lookup, retried),
                 Err(failure) => context.report_failure(Work::Report, failure, false),
             },
             (State::ReadingRequests { sent_under }, Ok(Reply::Requests(requests))) => {

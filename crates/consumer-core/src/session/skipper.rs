@@ -144,6 +144,7 @@ impl Skipper {
         }
         let ids = context.shard().unclaimed_skips(MAX_BATCH_BYTES);
         if !ids.is_empty() {
+            // No key waits for these, and they may be unread, which a `Lookup` would take for a lost read.
             context.send(Task::Skipper, Request::LookUpPending(ids.clone()));
             self.source = Source::Unclaimed;
             self.state = State::LookingUp(ids);
