@@ -47,10 +47,10 @@ mod model;
 #[cfg(any(test, feature = "mutants"))]
 pub mod mutants;
 mod schedule;
-#[cfg(any(test, feature = "mutants"))]
-pub mod service;
 mod session;
 mod shared;
+#[cfg(any(test, feature = "mutants"))]
+pub mod test_harness;
 #[cfg(test)]
 mod tests;
 

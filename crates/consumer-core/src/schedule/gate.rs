@@ -12,7 +12,7 @@ use rsc_protocol::hash::key_hash;
 use rsc_protocol::key_requests::{BacklogRequest, Disposal};
 use rsc_protocol::monitoring::EntryId;
 
-use super::key_state::HeldBy;
+use super::queue_state::HeldBy;
 use crate::model::entry::Entry;
 use crate::model::settings::Order;
 use crate::model::watermarks::{Admission, Watermarks};

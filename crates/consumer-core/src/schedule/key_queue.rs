@@ -1,6 +1,6 @@
 //! The unfinished messages of one key: first those in memory, then the parked ones.
 //!
-//! Every transition of a [`KeyState`] is in this file.
+//! Every transition of a [`QueueState`] is in this file.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -13,9 +13,9 @@ use super::batch::Batch;
 use super::fair_queue::Start;
 use super::gate::Gate;
 use super::history::{HARMED_AFTER, Harm, KeyHistory, Verdict};
-use super::key_state::{HeldBy, KeyState, LastAttempt, Wait};
 use super::lane::Lane;
 use super::ledger::{Ledger, QueueCounts, Room};
+use super::queue_state::{HeldBy, LastAttempt, QueueState, Wait};
 use super::retained_call::RetainedCall;
 use super::slot::{Disposition, FailedMessage, Failure, Parked, Pool, Slot, StoredCount};
 use crate::model::ids::TenantId;
@@ -95,7 +95,7 @@ pub(super) struct Records {
 #[derive(Debug)]
 pub(super) struct KeyQueue {
     pub(super) records: Records,
-    state: KeyState,
+    state: QueueState,
     standing: Standing,
     tenant: Option<TenantId>,
     /// Whether no message has finished since the key was last blocked or held.
@@ -129,7 +129,7 @@ impl KeyQueue {
     pub(super) fn new(has_key: bool, backlog_time: Duration) -> Self {
         KeyQueue {
             records: Records::default(),
-            state: KeyState::Queued(Wait::Payload),
+            state: QueueState::Queued(Wait::Payload),
             standing: Standing::Fresh,
             tenant: None,
             has_just_waited: false,
@@ -147,7 +147,7 @@ impl KeyQueue {
         }
     }
 
-    pub(super) fn state(&self) -> KeyState {
+    pub(super) fn state(&self) -> QueueState {
         self.state
     }
 
@@ -191,7 +191,7 @@ impl KeyQueue {
     }
 
     fn wait_for(&mut self, wait: Wait) {
-        self.state = KeyState::waiting(wait, self.last_attempt());
+        self.state = QueueState::waiting(wait, self.last_attempt());
     }
 
     /// Ends a delay, or takes the key out of its lane, so that [`Self::schedule`] chooses its next state.
@@ -210,14 +210,14 @@ impl KeyQueue {
 
     /// Notes that the key's running call has been cancelled.
     pub(super) fn mark_overdue(&mut self) {
-        if let KeyState::Running { since } = self.state {
-            self.state = KeyState::Overdue { since };
+        if let QueueState::Running { since } = self.state {
+            self.state = QueueState::Overdue { since };
         }
     }
 
     /// Gives the first message a failure while its call is overdue. [`Self::settle`] replaces it.
     pub(super) fn show_failure(&mut self, failure: Failure) {
-        if let (KeyState::Overdue { .. }, Some(first)) = (self.state, self.slots.front_mut()) {
+        if let (QueueState::Overdue { .. }, Some(first)) = (self.state, self.slots.front_mut()) {
             first.failure = Some(failure.into());
             first.is_declined = false;
         }
@@ -395,7 +395,7 @@ impl KeyQueue {
 
     /// Chooses the key's state after a change, unless it waits for its time, a handler or its call.
     pub(super) fn schedule(&mut self, gate: &Gate, ledger: &mut Ledger) -> NextStep {
-        let depends_on_gate = self.state.is_held() || self.state == KeyState::Skipping;
+        let depends_on_gate = self.state.is_held() || self.state == QueueState::Skipping;
         if !self.state.awaits_fetch() && !depends_on_gate {
             return NextStep::Nothing;
         }
@@ -403,7 +403,7 @@ impl KeyQueue {
         if admission != Admission::Start {
             self.park_all(ledger);
             if let Some(first) = self.parked.front() {
-                self.state = KeyState::Held(gate.held_by(first.key_hash, first.epoch));
+                self.state = QueueState::Held(gate.held_by(first.key_hash, first.epoch));
             }
             return NextStep::Nothing;
         }
@@ -416,7 +416,7 @@ impl KeyQueue {
             if self.slots.is_empty() {
                 self.wait_for(Wait::Payload);
             } else {
-                self.state = KeyState::Skipping;
+                self.state = QueueState::Skipping;
             }
             return NextStep::Nothing;
         }
@@ -570,7 +570,7 @@ impl KeyQueue {
         if self.taken.is_empty() {
             return false;
         }
-        self.state = KeyState::Running { since: now };
+        self.state = QueueState::Running { since: now };
         batch.count_key(std::mem::take(&mut self.last_call));
         true
     }
@@ -677,7 +677,7 @@ impl KeyQueue {
             None => self.parked.front().map(Parked::attempts).unwrap_or_default(),
         };
         let is_long_ago = |time: Duration| now >= time + HARMED_AFTER;
-        let hangs = matches!(self.state, KeyState::Overdue { since } if is_long_ago(since));
+        let hangs = matches!(self.state, QueueState::Overdue { since } if is_long_ago(since));
         if is_repeated || hangs || attempts.is_prime_suspect() {
             return Verdict::Harmed(Harm::Failing);
         }
@@ -685,7 +685,7 @@ impl KeyQueue {
         let has_failed_long_ago = setbacks.is_some_and(|setbacks| is_long_ago(setbacks.first_at));
         let has_lasted = has_failed_long_ago
             || self.failed().is_some_and(|failed| failed.failing_for(now) >= HARMED_AFTER);
-        let is_retry_outstanding = self.state.is_due() || matches!(self.state, KeyState::Running { .. });
+        let is_retry_outstanding = self.state.is_due() || matches!(self.state, QueueState::Running { .. });
         if has_lasted && !is_retry_outstanding {
             Verdict::Harmed(Harm::Failing)
         } else if setbacks.is_some() && !has_failed_long_ago {
@@ -874,7 +874,7 @@ impl KeyQueue {
     pub(super) fn stays_held(&self, gate: &Gate) -> bool {
         let is_held =
             |first: &Parked| gate.admit_by_watermarks(first.key_hash, first.epoch) != Admission::Start;
-        self.state == KeyState::Held(HeldBy::OlderMessages) && self.parked.front().is_some_and(is_held)
+        self.state == QueueState::Held(HeldBy::OlderMessages) && self.parked.front().is_some_and(is_held)
     }
 
     /// Returns the first message, if it has failed.

@@ -16,7 +16,7 @@
 //! | [`ledger`], [`slot`] | What is kept of a message, and how much memory that takes |
 //! | [`gate`] | Which keys wait for another shard, a former owner or an overdue call |
 //! | [`history`] | When a key is harmed, and whether its backlog shrinks |
-//! | [`key_state`] | What a key waits for |
+//! | [`queue_state`] | What a key waits for |
 //! | [`tenant_queue`] | Which tenant's turn it is |
 //! | [`lane`] | Which lane's turn it is |
 //! | [`rotation`], [`fair_queue`] | Which key's turn it is within a lane |
@@ -28,9 +28,9 @@ mod fair_queue;
 mod gate;
 mod history;
 mod key_queue;
-mod key_state;
 mod lane;
 mod ledger;
+mod queue_state;
 mod retained_call;
 mod rotation;
 mod running;

@@ -9,7 +9,7 @@ use rsc_protocol::monitoring::{EntryId, FieldText};
 use rsc_protocol::pending::shorten_key;
 
 use super::gate::Gate;
-use super::key_state::LastAttempt;
+use super::queue_state::LastAttempt;
 use crate::model::entry::Entry;
 use crate::model::ids::TenantId;
 use crate::model::retry::{Attempts, RetryPolicy};

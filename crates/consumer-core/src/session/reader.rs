@@ -16,7 +16,7 @@ use super::fence_entry::Comparison;
 use super::first_pass::FirstPass;
 use super::lookup::{Conclusion, Lookup};
 use super::retained::RetainedWatch;
-use super::sweep::Sweep;
+use super::sweep::PendingSweep;
 use super::takeover::Takeover;
 use super::{epochs, fence, skipper};
 use crate::interface::error::RequestError;
@@ -53,7 +53,7 @@ pub(super) struct Reader {
     /// A scan of all pending messages. It must complete before new ones are read, to keep their order.
     scan: Option<PendingScan>,
     first_pass: FirstPass,
-    sweep: Sweep,
+    sweep: PendingSweep,
     /// Whether the last page was one of the sweep. A read goes next, so that neither starves.
     has_just_swept: bool,
     retained: RetainedWatch,
@@ -154,7 +154,7 @@ impl Reader {
             miscounted: Vec::new(),
             scan: Some(PendingScan::full()),
             first_pass: FirstPass::NotBegun,
-            sweep: Sweep::new(context),
+            sweep: PendingSweep::new(context),
             has_just_swept: false,
             retained: RetainedWatch::new(),
             backoff: Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF),
@@ -268,7 +268,7 @@ impl Reader {
         self.known_up_to = EntryId::MIN;
         self.buffered_up_to = EntryId::MIN;
         self.last_read = EntryId::MIN;
-        self.sweep = Sweep::new(context);
+        self.sweep = PendingSweep::new(context);
         self.first_pass = FirstPass::NotBegun;
     }
 

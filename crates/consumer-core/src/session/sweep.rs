@@ -15,21 +15,21 @@ use super::context::Context;
 const MAX_SKIPPED: usize = 1_024;
 
 #[derive(Debug)]
-pub(super) struct Sweep {
+pub(super) struct PendingSweep {
     scan: PendingScan,
     /// The time of the next page.
     pub(super) due_at: Duration,
 }
 
-impl Sweep {
+impl PendingSweep {
     pub(super) fn new(context: &Context<'_>) -> Self {
-        Sweep::after(context, EntryId::MIN)
+        PendingSweep::after(context, EntryId::MIN)
     }
 
     /// Schedules a round that begins after this ID.
     fn after(context: &Context<'_>, after: EntryId) -> Self {
         let interval = context.settings().max_retry_delay;
-        Sweep { scan: PendingScan::idle(interval, after), due_at: context.now + interval }
+        PendingSweep { scan: PendingScan::idle(interval, after), due_at: context.now + interval }
     }
 
     pub(super) fn scan(&self) -> PendingScan {
@@ -39,9 +39,9 @@ impl Sweep {
     /// Notes how far the scan has come after a page whose messages were claimed.
     pub(super) fn finish_page(&mut self, context: &Context<'_>, scan: PendingScan) {
         if scan.is_complete {
-            *self = Sweep::new(context);
+            *self = PendingSweep::new(context);
         } else if scan.skipped >= MAX_SKIPPED {
-            *self = Sweep::after(context, scan.after);
+            *self = PendingSweep::after(context, scan.after);
         } else {
             self.scan = scan;
         }

@@ -16,5 +16,5 @@ mod simulation;
 use std::time::Duration;
 
 use super::SECOND;
-use crate::service::*;
+use crate::test_harness::*;
 use crate::*;

@@ -9,8 +9,8 @@ use super::{Arrival, Buffer, QueueId};
 use crate::model::watermarks::Admission;
 use crate::schedule::fair_queue::QueueOrder;
 use crate::schedule::key_queue::{Demand, KeyQueue};
-use crate::schedule::key_state::{KeyState, Wait};
 use crate::schedule::lane::Lane;
+use crate::schedule::queue_state::{QueueState, Wait};
 use crate::schedule::slot::{Pool, Slot};
 
 /// Checks a buffer whose queues are `waiting_in` the consumer's fair queues, and returns its messages.
@@ -84,7 +84,7 @@ fn check_lists(buffer: &Buffer, waiting_in: impl Fn(Lane) -> Vec<QueueId>) {
         }
     }
     let skipping = buffer.skipping.iter().map(|(_, queue_id)| *queue_id).collect();
-    check_list("skipping", skipping, &|queue| queue.state() == KeyState::Skipping);
+    check_list("skipping", skipping, &|queue| queue.state() == QueueState::Skipping);
     for (id, queue_id) in &buffer.fresh {
         let first = &buffer.queues[queue_id].slots()[0];
         assert!(first.entry.position == *id && !first.is_retry(), "list: {id} is not fresh");
@@ -118,7 +118,7 @@ fn check_queue(buffer: &Buffer, queue: &KeyQueue) {
         Some(Wait::Payload) => may_start && is_parked && queue.records.fetch_list == Some(queue.pool()),
         Some(Wait::Handler(_)) => may_start && !queue.slots().is_empty(),
         None if queue.state().is_held() => !may_start && is_parked,
-        None if queue.state() == KeyState::Skipping => may_start && !queue.slots().is_empty(),
+        None if queue.state() == QueueState::Skipping => may_start && !queue.slots().is_empty(),
         None => queue.is_handed_out(0),
     };
     assert!(is_consistent, "state: {queue:?}");

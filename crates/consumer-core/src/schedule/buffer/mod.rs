@@ -43,9 +43,9 @@ use super::batch::Batch;
 use super::fair_queue::Start;
 use super::gate::{Gate, OverdueKeys, RetainedMessages};
 use super::key_queue::{BUSY_AFTER, KeyQueue, NextStep, Settlement};
-use super::key_state::{HeldBy, KeyState, Wait};
 use super::lane::Lane;
 use super::ledger::{Ledger, Room};
+use super::queue_state::{HeldBy, QueueState, Wait};
 use super::retained_call::RetainedCall;
 use super::slot::{Failure, Parked, Pool, Slot};
 use crate::model::ids::TenantId;
@@ -99,8 +99,8 @@ enum Listing {
 impl Listing {
     fn of(queue_id: QueueId, queue: &KeyQueue) -> Option<Self> {
         match (queue.state(), queue.state().wait()) {
-            (KeyState::Running { .. } | KeyState::Overdue { .. }, _) => Some(Listing::InCall),
-            (KeyState::Skipping, _) => Some(Listing::Skipping(queue.first_id()?)),
+            (QueueState::Running { .. } | QueueState::Overdue { .. }, _) => Some(Listing::InCall),
+            (QueueState::Skipping, _) => Some(Listing::Skipping(queue.first_id()?)),
             (_, Some(Wait::Time(due))) => {
                 Some(Listing::Timers(Timer { due, first_id: queue.first_id()?, queue_id }))
             }
@@ -126,7 +126,7 @@ pub(crate) struct Buffer {
     queues: HashMap<QueueId, KeyQueue>,
     /// The ready queues of [`Lane::Fresh`], in the order of their first messages.
     fresh: BTreeSet<(EntryId, QueueId)>,
-    /// The queues that are [`KeyState::Skipping`], in the same order.
+    /// The queues that are [`QueueState::Skipping`], in the same order.
     skipping: BTreeSet<(EntryId, QueueId)>,
     /// The queue of each buffered message that is skipped singly. The message may have left it since.
     skipped_in: BTreeMap<EntryId, QueueId>,
@@ -373,7 +373,7 @@ impl Buffer {
                 });
             }
         }
-        self.may_have_overdue |= queue.state() == KeyState::Held(HeldBy::OverdueCall);
+        self.may_have_overdue |= queue.state() == QueueState::Held(HeldBy::OverdueCall);
         let counts = queue.counts();
         queue.records.counts = counts;
         self.ledger.add_queue(counts);
@@ -524,7 +524,7 @@ impl Buffer {
         }
         if std::mem::take(&mut self.may_have_overdue) {
             // Those that are still stopped set the flag again.
-            for queue_id in self.select(|queue| queue.state() == KeyState::Held(HeldBy::OverdueCall)) {
+            for queue_id in self.select(|queue| queue.state() == QueueState::Held(HeldBy::OverdueCall)) {
                 self.reschedule(queue_id);
             }
         }

@@ -11,14 +11,14 @@ use foldhash::HashMap;
 use rsc_protocol::key_list::{KeyPage, ListedKey};
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::pending::{
-    self, BlockedMessages, FailingKeys, KeyReport, MAX_REPORTED_KEYS, shorten_error,
+    BlockedMessages, FailingKeys, KeyReport, KeyState, MAX_REPORTED_KEYS, shorten_error,
 };
 
 use super::index::{Counted, PageChange, Row, RowId};
 use super::{Arrival, Buffer, QueueId};
 use crate::schedule::history::{Harm, Verdict};
 use crate::schedule::key_queue::KeyQueue;
-use crate::schedule::key_state::{HeldBy, KeyState, LastAttempt, Wait};
+use crate::schedule::queue_state::{HeldBy, LastAttempt, QueueState, Wait};
 use crate::schedule::slot::FailedMessage;
 
 /// A key that is not blocked is reported if it has at least this many messages.
@@ -35,7 +35,8 @@ const MAX_KEYS_PER_PAGE: usize = 100;
 /// How many blocked keys, besides the oldest, are checked per round for being still pending.
 const CHECKS_PER_ROUND: usize = 256;
 
-/// The parts of a shard's report that describe its keys. See [`pending::ShardReport`].
+/// The parts of a shard's report that describe its keys. See
+/// [`ShardReport`](rsc_protocol::pending::ShardReport).
 pub(crate) struct KeySummary {
     pub(crate) blocked_keys: u64,
     pub(crate) held_keys: u64,
@@ -110,7 +111,7 @@ impl Buffer {
     fn retained_rows(&self) -> HashMap<u32, Row> {
         let mut rows: HashMap<u32, Row> = HashMap::default();
         for (id, key_hash) in self.running_elsewhere() {
-            let first = Row { attempts: 1, ..plain_row(*id, Some(*key_hash), pending::KeyState::Running) };
+            let first = Row { attempts: 1, ..plain_row(*id, Some(*key_hash), KeyState::Running) };
             rows.entry(*key_hash).or_insert(first).length += 1;
         }
         rows
@@ -124,7 +125,7 @@ impl Buffer {
         is_waiting.then(|| Row {
             attempts: first.attempts().count,
             length: self.arrivals.len() as u64,
-            ..plain_row(first.id, first.key_hash, pending::KeyState::Overdue)
+            ..plain_row(first.id, first.key_hash, KeyState::Overdue)
         })
     }
 
@@ -140,7 +141,7 @@ impl Buffer {
 
     /// Returns the oldest message that has failed, and is running or waits for its retry.
     pub(crate) fn oldest_failure(&self) -> Option<FailedMessage> {
-        let failing = pending::KeyState::Failing;
+        let failing = KeyState::Failing;
         let waiting = self.index.by_state(failing).take_while(|(_, row)| row.state == failing);
         let waiting = waiting.filter_map(|(row_id, _)| self.queue_for_row(row_id));
         let oldest_unchanged = waiting.filter(|queue| !queue.records.is_changed).take(1);
@@ -170,8 +171,8 @@ impl Buffer {
 
     /// Returns the first message of the oldest key that waits for the watermark.
     pub(crate) fn oldest_held(&self) -> Option<(EntryId, QueueId)> {
-        let rows = self.index.by_state(pending::KeyState::Held);
-        rows.take_while(|(_, row)| row.state == pending::KeyState::Held).find_map(|(row_id, _)| {
+        let rows = self.index.by_state(KeyState::Held);
+        rows.take_while(|(_, row)| row.state == KeyState::Held).find_map(|(row_id, _)| {
             let queue_id = queue_of_row(&row_id)?;
             let queue = self.queues.get(&queue_id).filter(|queue| queue.stays_held(&self.gate))?;
             Some((queue.parked().front()?.id, queue_id))
@@ -196,8 +197,8 @@ impl Buffer {
     /// Counts the blocked keys, and describes the most urgent of them plus the longest remaining queues.
     pub(crate) fn summary(&self, now: Duration) -> KeySummary {
         // No other row could be selected.
-        let most_urgent = self.index.by_state(pending::KeyState::Failing).take(MAX_REPORTED_KEYS);
-        let running = self.index.by_state(pending::KeyState::Running).take(ROWS_FOR_RUNNING);
+        let most_urgent = self.index.by_state(KeyState::Failing).take(MAX_REPORTED_KEYS);
+        let running = self.index.by_state(KeyState::Running).take(ROWS_FOR_RUNNING);
         let longest = self.index.by_length().take(MAX_REPORTED_KEYS);
         let mut rows: Vec<(RowId, &Row)> = most_urgent.chain(running).chain(longest).collect();
         rows.sort_unstable_by_key(|(row_id, row)| (row.state, row.id, *row_id));
@@ -292,7 +293,7 @@ impl Buffer {
 
     /// Returns whether any key of the shard may be waiting for a message of another key.
     pub(crate) fn blocks_all_keys(&self, now: Duration) -> bool {
-        let is_blocked = |queue| reported_state(queue, now) != pending::KeyState::Busy;
+        let is_blocked = |queue| reported_state(queue, now) != KeyState::Busy;
         self.is_whole_shard_waiting() || self.queues.get(&None).is_some_and(is_blocked)
     }
 }
@@ -305,7 +306,7 @@ fn queue_of_row(row_id: &RowId) -> Option<QueueId> {
 }
 
 /// Returns a listed row without attempts or messages.
-fn plain_row(id: EntryId, key_hash: Option<u32>, state: pending::KeyState) -> Row {
+fn plain_row(id: EntryId, key_hash: Option<u32>, state: KeyState) -> Row {
     Row {
         id,
         key_hash,
@@ -331,7 +332,7 @@ fn queue_row(
     let state = reported_state(queue, now);
     let length = queue.len() + waiting_outside;
     let is_healthy = queue.last_attempt() == LastAttempt::Inconclusive && !has_failed(key_hash);
-    let is_unblocked = is_healthy && matches!(state, pending::KeyState::Busy | pending::KeyState::Running);
+    let is_unblocked = is_healthy && matches!(state, KeyState::Busy | KeyState::Running);
     let last_failure = queue.failed().filter(|_| queue.last_attempt() == LastAttempt::Failed);
     Some(Row {
         id: queue.first_id()?,
@@ -342,17 +343,17 @@ fn queue_row(
         due: match queue.state().wait() {
             Some(Wait::Time(due)) => Some(due),
             // A retry that waits for a free handler was due in the past.
-            _ => (state == pending::KeyState::Failing).then(|| queue.retry_at()),
+            _ => (state == KeyState::Failing).then(|| queue.retry_at()),
         },
         failing_time: last_failure.map(|failed| failed.failure.failing_time),
         counts_as: match queue.is_catching_up(now, clock_origin) {
             _ if !is_unblocked => Counted::Blocked(queue.len() as u64),
             Some(true) => Counted::CatchingUp,
             // One long call is a job, but a key can also fall behind with a series of them.
-            None if state == pending::KeyState::Running => Counted::Neither,
+            None if state == KeyState::Running => Counted::Neither,
             Some(false) | None => Counted::Queued,
         },
-        is_listed: state != pending::KeyState::Busy || length >= MIN_REPORTED_LENGTH,
+        is_listed: state != KeyState::Busy || length >= MIN_REPORTED_LENGTH,
     })
 }
 
@@ -360,26 +361,26 @@ fn queue_row(
 ///
 /// A report is stored once a second, so it leaves out what passes sooner. A key keeps its earlier state
 /// during a short call, and one that only waits for its turn is `Busy`, and listed only if its queue is long.
-fn reported_state(queue: &KeyQueue, now: Duration) -> pending::KeyState {
+fn reported_state(queue: &KeyQueue, now: Duration) -> KeyState {
     match queue.state() {
-        KeyState::Queued(_) | KeyState::Skipping => pending::KeyState::Busy,
-        KeyState::Running { .. } if running_ms(queue, now).is_some() => pending::KeyState::Running,
-        KeyState::Running { .. } => match queue.last_attempt() {
-            LastAttempt::Failed => pending::KeyState::Failing,
-            LastAttempt::Declined => pending::KeyState::Delayed,
-            LastAttempt::Inconclusive => pending::KeyState::Busy,
+        QueueState::Queued(_) | QueueState::Skipping => KeyState::Busy,
+        QueueState::Running { .. } if running_ms(queue, now).is_some() => KeyState::Running,
+        QueueState::Running { .. } => match queue.last_attempt() {
+            LastAttempt::Failed => KeyState::Failing,
+            LastAttempt::Declined => KeyState::Delayed,
+            LastAttempt::Inconclusive => KeyState::Busy,
         },
-        KeyState::Overdue { .. } | KeyState::Held(HeldBy::OverdueCall) => pending::KeyState::Overdue,
-        KeyState::Failing(_) => pending::KeyState::Failing,
-        KeyState::Delayed(_) => pending::KeyState::Delayed,
-        KeyState::Held(HeldBy::OlderMessages | HeldBy::FormerOwner) => pending::KeyState::Held,
+        QueueState::Overdue { .. } | QueueState::Held(HeldBy::OverdueCall) => KeyState::Overdue,
+        QueueState::Failing(_) => KeyState::Failing,
+        QueueState::Delayed(_) => KeyState::Delayed,
+        QueueState::Held(HeldBy::OlderMessages | HeldBy::FormerOwner) => KeyState::Held,
     }
 }
 
 /// Returns the milliseconds for which a queue's first message has been in a long or overdue call.
 fn running_ms(queue: &KeyQueue, now: Duration) -> Option<u64> {
     let elapsed = now.saturating_sub(queue.state().in_call_since()?);
-    let is_reported = elapsed >= REPORT_RUNNING_AFTER || matches!(queue.state(), KeyState::Overdue { .. });
+    let is_reported = elapsed >= REPORT_RUNNING_AFTER || matches!(queue.state(), QueueState::Overdue { .. });
     is_reported.then(|| to_millis(elapsed))
 }
 
@@ -393,9 +394,9 @@ fn to_millis(time: Duration) -> u64 {
 
 /// Keeps the rows to report, the most urgent first. They must be sorted by state and age.
 fn select(rows: &mut Vec<(RowId, &Row)>) {
-    let failing = rows.partition_point(|(_, row)| row.state == pending::KeyState::Failing);
-    let running = rows[failing..].partition_point(|(_, row)| row.state <= pending::KeyState::Overdue);
-    let blocked = rows.partition_point(|(_, row)| row.state < pending::KeyState::Busy);
+    let failing = rows.partition_point(|(_, row)| row.state == KeyState::Failing);
+    let running = rows[failing..].partition_point(|(_, row)| row.state <= KeyState::Overdue);
+    let blocked = rows.partition_point(|(_, row)| row.state < KeyState::Busy);
 
     let reserved = running.min(ROWS_FOR_RUNNING);
     rows[..failing + reserved].rotate_right(reserved);

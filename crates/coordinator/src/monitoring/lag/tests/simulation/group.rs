@@ -1,6 +1,6 @@
 //! Samples the shards of production consumers in virtual time, and applies the production problem rules.
 
-use rsc_consumer_core::service::{Message, Options, Service, Shard};
+use rsc_consumer_core::test_harness::{Message, Options, Service, Shard};
 
 use super::super::*;
 use crate::monitoring::sample::reports::shards_to_examine;

@@ -8,7 +8,7 @@ mod group;
 use std::ops::Range;
 use std::time::Duration;
 
-use rsc_consumer_core::service::{End, FIRST_HEALTHY_KEY, HOUR, MILLISECOND, Message, Options};
+use rsc_consumer_core::test_harness::{End, FIRST_HEALTHY_KEY, HOUR, MILLISECOND, Message, Options};
 use rsc_consumer_core::{BatchLimits, Order};
 use rsc_protocol::hash::key_hash;
 use rsc_protocol::problems::ProblemKind::{self, Behind, Declining, Failing, Stalled};

@@ -8,7 +8,7 @@ use super::lane::Lane;
 
 /// The state of a key's first unfinished message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum KeyState {
+pub(super) enum QueueState {
     /// It waits for its turn.
     Queued(Wait),
     /// It has been in a call since this time.
@@ -58,24 +58,25 @@ pub(super) enum LastAttempt {
     Inconclusive,
 }
 
-impl KeyState {
+impl QueueState {
     /// Returns the state of a key that nothing holds back but `wait`.
     pub(super) fn waiting(wait: Wait, last_attempt: LastAttempt) -> Self {
         match (last_attempt, wait) {
-            (LastAttempt::Failed, _) => KeyState::Failing(wait),
+            (LastAttempt::Failed, _) => QueueState::Failing(wait),
             (LastAttempt::Declined, _) | (LastAttempt::Inconclusive, Wait::Time(_) | Wait::SuspectTurn) => {
-                KeyState::Delayed(wait)
+                QueueState::Delayed(wait)
             }
-            (LastAttempt::Inconclusive, Wait::Payload | Wait::Handler(_)) => KeyState::Queued(wait),
+            (LastAttempt::Inconclusive, Wait::Payload | Wait::Handler(_)) => QueueState::Queued(wait),
         }
     }
 
     pub(super) fn wait(self) -> Option<Wait> {
         match self {
-            KeyState::Queued(wait) | KeyState::Failing(wait) | KeyState::Delayed(wait) => Some(wait),
-            KeyState::Running { .. } | KeyState::Overdue { .. } | KeyState::Held(_) | KeyState::Skipping => {
-                None
-            }
+            QueueState::Queued(wait) | QueueState::Failing(wait) | QueueState::Delayed(wait) => Some(wait),
+            QueueState::Running { .. }
+            | QueueState::Overdue { .. }
+            | QueueState::Held(_)
+            | QueueState::Skipping => None,
         }
     }
 
@@ -103,18 +104,18 @@ impl KeyState {
     }
 
     pub(super) fn is_held(self) -> bool {
-        matches!(self, KeyState::Held(_))
+        matches!(self, QueueState::Held(_))
     }
 
     /// Returns when the key's messages were handed out, if they are in a call of this session.
     pub(super) fn in_call_since(self) -> Option<Duration> {
         match self {
-            KeyState::Running { since } | KeyState::Overdue { since } => Some(since),
-            KeyState::Queued(_)
-            | KeyState::Failing(_)
-            | KeyState::Delayed(_)
-            | KeyState::Held(_)
-            | KeyState::Skipping => None,
+            QueueState::Running { since } | QueueState::Overdue { since } => Some(since),
+            QueueState::Queued(_)
+            | QueueState::Failing(_)
+            | QueueState::Delayed(_)
+            | QueueState::Held(_)
+            | QueueState::Skipping => None,
         }
     }
 }
