@@ -3,9 +3,11 @@
 //! Each violation message starts with the name of the invariant.
 
 use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
 
 use rsc_group_core::{
-    Correction, Decision, Group, Hold, Loaded, RawFields, Termination, Transition, validate_transition,
+    Correction, Decision, Group, Hold, Loaded, RawFields, ShardSet, Termination, Transition,
+    validate_transition,
 };
 use rsc_protocol::Timestamp;
 
@@ -87,26 +89,42 @@ pub(crate) fn new_grants(before: &Group, after: &Group) -> Vec<(u32, String)> {
 
 /// A new target assignment does not restart the rebalance timeout (protocol: "Shard handoff").
 ///
-/// A release does, if the member has requested its timeout.
+/// The release of a shard outside the member's target does, if the member has requested its timeout.
 fn drain_deadline_is_fixed(before: &Group, decision: &Decision, violations: &mut Vec<String>) {
     let after = &decision.group;
     for (id, member) in after.live_members() {
         let same = before.members.get(id).filter(|former| {
             former.is_live() && former.join_metadata_version == member.join_metadata_version
         });
-        // The ownership does not show the release of a shard that the same commit grants back.
-        let has_released = decision.transitions.iter().any(
-            |transition| matches!(transition, Transition::Released { member_id, .. } if member_id == id),
-        );
         if let Some(former) = same
             && let (Some(then), Some(now)) = (former.rebalance_deadline_at, member.rebalance_deadline_at)
             && then != now
-            && (member.requested_rebalance_timeout_ms.is_none()
-                || (!has_released && former.ownership().minus(&member.ownership()).is_empty()))
+            && !(member.requested_rebalance_timeout_ms.is_some()
+                && has_released_outside_target(before, decision, id))
         {
             violations.push(format!("fixed-drain-deadline: the deadline of {id} moved from {then} to {now}"));
         }
     }
+}
+
+/// One commit can change the target before or after the release, so either target counts.
+fn has_released_outside_target(before: &Group, decision: &Decision, id: &str) -> bool {
+    // The ownership does not show the release of a shard that the same commit grants back.
+    let mut released = ShardSet::new();
+    for transition in &decision.transitions {
+        if let Transition::Released { member_id, shards } = transition
+            && member_id == id
+        {
+            released.extend(shards.split(',').filter_map(parse_shard_range).flatten());
+        }
+    }
+    [before, &decision.group].into_iter().any(|group| !released.minus(&group.target(id)).is_empty())
+}
+
+/// Parses `0-3` or `7`.
+fn parse_shard_range(text: &str) -> Option<RangeInclusive<u32>> {
+    let (first, last) = text.split_once('-').unwrap_or((text, text));
+    Some(first.parse().ok()?..=last.parse().ok()?)
 }
 
 fn in_grace_period(correction: Option<&Correction>, now: Timestamp, lease: i64) -> bool {

@@ -337,7 +337,7 @@ fn member_keeps_timeout_from_its_join() {
 }
 
 #[test]
-fn requested_timeout_restarts_with_each_release() {
+fn requested_timeout_restarts_with_each_release_outside_the_target() {
     let mut fixture = Fixture::new(3);
     let mut p = Client::new("p", "p-1");
     settle(&mut fixture, &mut [&mut p]);
@@ -354,6 +354,23 @@ fn requested_timeout_restarts_with_each_release() {
     // p releases the first shard before it learns that a second one is revoked.
     p.heartbeat(&mut fixture);
     assert_eq!(deadline(&fixture, "p"), Some(fixture.now.plus(360_000)));
+}
+
+/// A member that is stuck in one shard could otherwise put off its fencing by releasing another again and again.
+#[test]
+fn requested_timeout_does_not_restart_with_a_release_within_the_target() {
+    let (mut fixture, mut p, _) = one_waits();
+    let mut request = p.request(&mut fixture, false);
+    request.rebalance_timeout_ms = Some(360_000);
+    p.apply(&fixture.send(request));
+    let first_deadline = deadline(&fixture, "p").unwrap();
+    assert_eq!(p.draining, [1]);
+
+    fixture.advance(5_000);
+    let without_shard_0 = p.request(&mut fixture, false).owned(&[]);
+    fixture.send(without_shard_0);
+    assert_eq!(fixture.stats.last().unwrap().releases, 1);
+    assert_eq!(deadline(&fixture, "p"), Some(first_deadline));
 }
 
 #[test]
