@@ -63,7 +63,11 @@ impl StreamWorld {
                 continue;
             }
             let Some(stored) = self.groups[group].redis.stored.clone() else { continue };
-            for id in self.late_messages_of_ok_keys(group, &stored.group, last_late) {
+            for (key, id) in self.oldest_late_messages(group, &stored.group, last_late) {
+                self.counts.statuses_checked += 1;
+                if self.key_state(group, &stored.group, &key, last_late) != KeyState::Ok {
+                    continue;
+                }
                 let since = earlier.get(&(group, id)).copied().unwrap_or(self.now);
                 self.statuses.ok_since.insert((group, id), since);
                 if self.now - since > MAX_OK_MS {
@@ -76,16 +80,15 @@ impl StreamWorld {
         }
     }
 
-    /// Returns the oldest unfinished message up to `last_late` of each key that is `OK`.
-    fn late_messages_of_ok_keys(&self, group: usize, metadata: &Group, last_late: u64) -> Vec<u64> {
-        let read_set = metadata.read_set();
+    /// Returns the oldest unfinished message up to `last_late` of each key.
+    fn oldest_late_messages(&self, group: usize, metadata: &Group, last_late: u64) -> Vec<(FieldText, u64)> {
         let owners = metadata.owners();
         // Redis can lose the resize that has routed a message.
         let has_known_layout = |id: &&u64| {
             self.streams.stamps.get(id).is_none_or(|epoch| *epoch <= metadata.ordering.layout.epoch)
         };
         let mut oldest: BTreeMap<&Vec<u8>, u64> = BTreeMap::new();
-        for shard in read_set.iter() {
+        for shard in metadata.read_set().iter() {
             let Some(cursor) = self.streams.group(shard, group) else { continue };
             // Redis shows an unread message whatever has become of the owner.
             let is_reported = owners.get(&shard).is_none_or(|owner| self.can_report(group, shard, owner));
@@ -102,12 +105,14 @@ impl StreamWorld {
                 }
             }
         }
-        oldest.retain(|key, _| {
-            let view_of = |shard| (shard, self.key_view(group, shard, key, last_late).unwrap_or_default());
-            let views = KeyViews(read_set.iter().map(view_of).collect());
-            views.status(metadata, &FieldText(key.to_vec())).state == KeyState::Ok
-        });
-        oldest.into_values().collect()
+        oldest.into_iter().map(|(key, id)| (FieldText(key.clone()), id)).collect()
+    }
+
+    /// Returns the state that the coordinator would report for a key.
+    fn key_state(&self, group: usize, metadata: &Group, key: &FieldText, last_late: u64) -> KeyState {
+        let view_of = |shard| (shard, self.key_view(group, shard, &key.0, last_late).unwrap_or_default());
+        let views = KeyViews(metadata.read_set().iter().map(view_of).collect());
+        views.status(metadata, key).state
     }
 
     /// Returns whether nothing keeps the shard's `owner` from having a current report in Redis.

@@ -35,14 +35,15 @@ impl StreamSummary {
 pub fn stream_table(summaries: &BTreeMap<String, StreamSummary>) -> String {
     let mut text = String::from(
         "| faults | runs | simulated hours | transactions | on the fast path | migrations | rolled back | \
-         keys deleted | messages | checked for key order | write losses | unread after lost activation | max convergence, s |\n\
-         | --- | ---: | ---: | ---: | ---: | ---: | ---: | ---: | ---: | ---: | ---: | ---: | ---: |\n",
+         keys deleted | messages | checked for key order | key statuses checked | \
+         write losses | unread after lost activation | max convergence, s |\n\
+         | --- | ---: | ---: | ---: | ---: | ---: | ---: | ---: | ---: | ---: | ---: | ---: | ---: | ---: |\n",
     );
     for (faults, sum) in summaries {
         let counts = &sum.counts;
         let _ = writeln!(
             text,
-            "| {faults} | {} | {} | {} | {} | {} | {} | {} | {} | {} | {} | {} | {}.{} |",
+            "| {faults} | {} | {} | {} | {} | {} | {} | {} | {} | {} | {} | {} | {} | {}.{} |",
             sum.runs,
             sum.simulated_ms / 3_600_000,
             counts.txns.total,
@@ -52,6 +53,7 @@ pub fn stream_table(summaries: &BTreeMap<String, StreamSummary>) -> String {
             counts.deletions,
             counts.published,
             counts.order_checked,
+            counts.statuses_checked,
             counts.losses,
             counts.stranded,
             sum.max_convergence_ms / 1_000,

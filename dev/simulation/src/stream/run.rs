@@ -51,6 +51,8 @@ pub struct Counters {
     pub rejected_publishes: u64,
     /// Processed messages whose key order was checked, counted once per group and seek.
     pub order_checked: u64,
+    /// Keys with a late message whose status was checked, counted once per group and check.
+    pub statuses_checked: u64,
     /// Handlers that went on running after their shard began to move.
     pub retained_jobs: u64,
     /// Messages that a shard's former owner acknowledged.
@@ -104,6 +106,7 @@ impl Counters {
         self.lost_fences += other.lost_fences;
         self.rejected_publishes += other.rejected_publishes;
         self.order_checked += other.order_checked;
+        self.statuses_checked += other.statuses_checked;
         self.retained_jobs += other.retained_jobs;
         self.retained_acks += other.retained_acks;
         self.expired_records += other.expired_records;

@@ -80,6 +80,7 @@ fn runs_exercise_resizing_without_violation() {
         ("lost fences", sum.lost_fences),
         ("appends rejected by a fence", sum.rejected_publishes),
         ("messages checked for key order", sum.order_checked),
+        ("keys whose status was checked", sum.statuses_checked),
     ] {
         assert!(count >= COVERAGE_SEEDS / 8, "{label}: {count} in {sum:?}");
     }
