@@ -68,10 +68,11 @@ impl KeyViews {
         let has_several_layouts = group.ordering.is_waiting()
             || group.active_migration().is_some()
             || group.metadata_correction.is_some();
-        if !are_keys_routed || has_several_layouts {
+        // A stream without shards routes no key, but a seek can replay its removed ones.
+        let routed = shard_of(key.as_ref(), group.shard_count);
+        if !are_keys_routed || has_several_layouts || routed.is_none() {
             return self.0.keys().copied().collect();
         }
-        let routed = shard_of(key.as_ref(), group.shard_count);
         let may_have_key = |shard: u32, view: &KeyView| {
             routed == Some(shard) || !view.rows.is_empty() || !view.backlog_requests.is_empty()
         };

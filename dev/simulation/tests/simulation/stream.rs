@@ -37,6 +37,12 @@ fn allows_unread_messages_after_a_lost_activation() {
 }
 
 #[test]
+fn replayed_key_is_not_ok_in_a_stream_without_shards() {
+    let plan = StreamPlan::new(280_000_056, FaultMix::None);
+    assert_eq!(run_stream(plan, false).violation, None, "{}", replay_hint(plan));
+}
+
+#[test]
 fn no_violation_with_all_faults() {
     assert_no_violations(FaultMix::All);
 }
