@@ -16,6 +16,7 @@ use std::time::Duration;
 use rsc_actors::WatchStream;
 use rsc_actors::runtime::Job;
 use rsc_actors::runtime::backoff::quiet_delay;
+use rsc_group_core::resize::{inspected_shards, published_epoch};
 use rsc_group_core::{Group, ShardFence, ShardSet};
 use rsc_protocol::{GroupKey, StoreRevision};
 use rsc_store::MessageStore;
@@ -139,14 +140,23 @@ async fn check(resizes: &Arc<Resizes>, messages: &dyn MessageStore, prefix: Stri
         let Ok(group) = load_group(&resizes.catalog, &key).await else { continue };
         reads += group.members.len();
         if !group.provisioning_pending {
-            shards.extend(checked_shards(&group));
+            shards.extend(group.read_set().iter());
             groups.push(group);
         }
     }
-    let epochs = messages.fence_epochs(&prefix, &shards).await.unwrap_or_default();
-    if groups.iter().all(|group| has_expected_epochs(group, &epochs)) {
-        return reads + shards.len();
+    if groups.is_empty() {
+        return reads;
     }
+    let inspected = inspected_shards(&groups);
+    reads += inspected.len();
+    let epochs = messages.fence_epochs(&prefix, &inspected).await.unwrap_or_default();
+    let published = published_epoch(&groups);
+    let newer: ShardSet =
+        epochs.iter().filter(|(_, epoch)| **epoch > published).map(|(shard, _)| *shard).collect();
+    if newer.is_empty() && groups.iter().all(|group| has_expected_epochs(group, &epochs)) {
+        return reads;
+    }
+    shards.extend(newer.iter());
     match messages.fences(&prefix, &shards, None, None).await {
         Ok(fences) if has_lost_writes(&groups, &fences) || lacks_added_shard(&groups, &fences) => {
             resizes.watch(WatchStream { prefix, immediately: false });
@@ -154,20 +164,15 @@ async fn check(resizes: &Arc<Resizes>, messages: &dyn MessageStore, prefix: Stri
         Ok(_) => {}
         Err(error) => tracing::debug!(prefix, %error, "failed to check the shard fences"),
     }
-    reads + shards.len()
+    reads
 }
 
-/// Returns a group's read set and shard 0, whose fence reveals a lost resize from zero shards.
-fn checked_shards(group: &Group) -> Vec<u32> {
-    group.read_set().iter().chain([0]).collect()
-}
-
-/// Returns whether every checked shard has the fence of the group's layout, which rules out all that follows.
+/// Returns whether every shard that a group reads has the fence of the group's layout.
 fn has_expected_epochs(group: &Group, epochs: &BTreeMap<u32, u64>) -> bool {
     let epoch = group.ordering.layout.epoch;
     // Epoch 0 also stands for a missing fence, which proves nothing about a shard that was added.
     (epoch > 0 || group.migrations.is_empty())
-        && checked_shards(group).iter().all(|shard| epochs.get(shard) == Some(&epoch))
+        && group.read_set().iter().all(|shard| epochs.get(&shard) == Some(&epoch))
 }
 
 /// Returns whether a shard that a resize has added is gone, together with its fence.
@@ -181,7 +186,7 @@ fn lacks_added_shard(groups: &[Group], fences: &BTreeMap<u32, ShardFence>) -> bo
 
 /// Returns whether a fence is newer than every group's layout, or older than a layout that raised it.
 fn has_lost_writes(groups: &[Group], fences: &BTreeMap<u32, ShardFence>) -> bool {
-    let newest = groups.iter().map(|group| group.ordering.layout.epoch).max().unwrap_or(0);
+    let newest = published_epoch(groups);
     let is_behind_in = |group: &Group, shard: u32, epoch: u64| {
         group.ordering.fenced && epoch < group.ordering.layout.epoch && group.read_set().contains(shard)
     };

@@ -87,6 +87,9 @@ async fn run_steps(resizes: &Resizes, prefix: &str, token: &MutexToken) -> Resul
                 Action::RaiseFences { layout, shards } => {
                     fences.extend(fences::read(&resizes.storage, prefix, &shards, Some(layout), None).await?);
                 }
+                Action::ReadFences(shards) => {
+                    fences.extend(fences::read(&resizes.storage, prefix, &shards, None, None).await?);
+                }
                 Action::Provision { group, shards } => {
                     checks.clear();
                     fences.clear();

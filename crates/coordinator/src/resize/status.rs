@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use rsc_actors::error::Result;
-use rsc_group_core::resize::{Action, Plan, StreamView, plan_next};
-use rsc_group_core::{Group, Migration, MigrationStep};
+use rsc_group_core::resize::{Action, Plan, StreamView, inspected_shards, plan_next};
+use rsc_group_core::{Group, Migration, MigrationStep, ShardFence};
 use rsc_protocol::resize::{DrainRow, MigrationResponse, MigrationsResponse};
 use rsc_protocol::{GroupKey, Timestamp};
 use rsc_store::DrainStatus;
@@ -71,8 +71,7 @@ async fn explain(
 
     let now = resizes.storage.redis_time(prefix).await?;
     // Assume that no shard fence has to be raised. The plan still shows a layout that is not fenced.
-    let shards = groups.iter().flat_map(|group| group.known_shards().iter().collect::<Vec<_>>());
-    let fences = shards.chain([0]).map(|shard| (shard, rsc_group_core::ShardFence::default())).collect();
+    let fences = inspected_shards(&groups).iter().map(|shard| (shard, ShardFence::default())).collect();
     let view = StreamView {
         fences: &fences,
         groups: &groups,
@@ -141,7 +140,7 @@ pub(super) fn describe_wait(next: &Plan) -> String {
     let phase = match next.actions.first() {
         None => next.waits_for.as_str(),
         Some(Action::Provision { .. }) => PREPARING,
-        Some(Action::RaiseFences { .. }) => ROUTING,
+        Some(Action::RaiseFences { .. } | Action::ReadFences(_)) => ROUTING,
         Some(Action::CheckDrained(_)) => DRAINING,
         Some(Action::Delete(_)) => DELETING,
         Some(Action::Step { step, .. }) => match step {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use rsc_actors::error::{CoordinatorError, Result};
 use rsc_actors::storage::{Storage, fences};
-use rsc_group_core::resize::used_shard_limit;
+use rsc_group_core::resize::{published_epoch, used_shard_limit};
 use rsc_group_core::{Group, ShardFence, ShardSet};
 use rsc_protocol::keys::fence_key;
 use rsc_protocol::{ErrorCode, Timestamp};
@@ -68,7 +68,7 @@ pub(crate) fn check_plausible(
     fences: &BTreeMap<u32, ShardFence>,
     now: Timestamp,
 ) -> Result<()> {
-    let stored = groups.iter().map(|group| group.ordering.layout.epoch).max().unwrap_or(0);
+    let stored = published_epoch(groups);
     let max_epoch = stored.max(now.as_millis().unsigned_abs()) + MAX_EPOCH_LEAD_MS;
     let max_count = max_shard_count(storage, groups);
     let is_damaged = |fence: &ShardFence| {

@@ -20,7 +20,7 @@ mod routing;
 mod types;
 
 pub use dry_run::{plan_group, share_of_keys_moved};
-pub use fences::{next_epoch, used_shard_limit};
+pub use fences::{inspected_shards, next_epoch, published_epoch, used_shard_limit};
 pub use join::{JoinError, migration_to_join};
 pub use latest::{can_replace_migration, creation_time};
 pub use planner::plan_next;

@@ -22,8 +22,9 @@ pub fn plan_next(view: &StreamView<'_>) -> Plan {
     let latest = LatestMigration::find(view.groups);
     let Some(newest) = NewestLayout::find(view, latest.as_ref()) else { return Plan::default() };
     // No further layout may be published until all shard fences have the newest one.
-    if let Some(raise) = newest.raise_fences(view) {
-        return Plan::run(vec![raise]);
+    let fences = newest.update_fences(view);
+    if !fences.is_empty() {
+        return Plan::run(fences);
     }
     // Producers are waiting for these shards, and a correction delays every migration step.
     let lost = newest.lost_shards(view, latest.as_ref());

@@ -68,6 +68,8 @@ pub enum Action {
         /// The shards.
         shards: ShardSet,
     },
+    /// Read the fences of these shards and add them to [`StreamView::fences`].
+    ReadFences(ShardSet),
     /// Check these shards and add the results to [`StreamView::checks`].
     CheckDrained(ShardSet),
     /// Atomically delete each shard if it is still empty, and update [`StreamView::checks`].

@@ -169,6 +169,7 @@ impl StreamWorld {
                     RedisReply::Fence(shard, fence) => {
                         driver.fences.insert(shard, fence);
                     }
+                    RedisReply::Fences(fences) => driver.fences.extend(fences),
                     _ => {}
                 }
                 self.next_call(index);
@@ -219,7 +220,8 @@ impl StreamWorld {
         let now = driver.now;
         let next = self.plan_next(&groups, now, &drain_checks, &self.coordinators[index].driver.fences);
         // Only the shard fences show whether the stream is settled. A rollback does not need to know.
-        let reads_fences = matches!(next.actions.first(), Some(Action::RaiseFences { .. }));
+        let reads_fences =
+            matches!(next.actions.first(), Some(Action::RaiseFences { .. } | Action::ReadFences(_)));
         let requests = &mut self.driver(index).requests;
         let is_due = !reads_fences || matches!(requests.front(), Some(Request::Rollback));
         let request = if is_due { requests.pop_front() } else { None };
@@ -308,7 +310,8 @@ impl StreamWorld {
         };
         let driver = self.driver(index);
         let raises_fences = matches!(action, Action::RaiseFences { .. });
-        driver.is_routine = raises_fences && driver.groups.iter().all(|group| group.ordering.fenced);
+        let is_fenced = driver.groups.iter().all(|group| group.ordering.fenced);
+        driver.is_routine = matches!(action, Action::ReadFences(_)) || (raises_fences && is_fenced);
         if !driver.is_routine {
             // Interrupt the time between a layout and its fences most often.
             if !self.crash_point(index, "before a driver action", if raises_fences { 0.15 } else { 0.02 }) {
@@ -348,6 +351,7 @@ impl StreamWorld {
                 let raise = |shard| Call::Redis(Op::Fence { shard, layout, group: None });
                 driver.calls.extend(shards.iter().map(raise));
             }
+            Action::ReadFences(shards) => driver.calls.push_back(Call::Redis(Op::ReadFences(shards))),
             Action::CheckDrained(shards) => {
                 let check_drained =
                     |shard| Call::Redis(Op::CheckDrained { shard, coordinated: coordinated.clone() });
@@ -447,6 +451,7 @@ fn format_action(action: &Action) -> String {
         Action::RaiseFences { layout, shards } => {
             format!("raise the fences of {} to {layout:?}", shards.describe())
         }
+        Action::ReadFences(shards) => format!("read the fences of {}", shards.describe()),
         Action::CheckDrained(shards) => format!("check drained {:?}", shards.iter().collect::<Vec<_>>()),
         Action::Delete(shards) => format!("delete {:?}", shards.iter().collect::<Vec<_>>()),
     }

@@ -62,14 +62,14 @@ impl Streams {
         stored.unwrap_or_default()
     }
 
-    /// Reads the fences of the shards below `end`.
-    pub(crate) fn fences(&self, end: u32) -> BTreeMap<u32, ShardFence> {
-        (0..end).map(|shard| (shard, self.fence(shard))).collect()
+    /// Reads the fences of `shards` without raising them.
+    pub(crate) fn fences(&self, shards: &ShardSet) -> BTreeMap<u32, ShardFence> {
+        shards.iter().map(|shard| (shard, self.fence(shard))).collect()
     }
 
     /// Returns the removed shards that a seek or a new group has to replay.
     pub(crate) fn kept_shards(&self, groups: &[Group], count: u32) -> ShardSet {
-        let limit = used_shard_limit(groups, &self.fences(1));
+        let limit = used_shard_limit(groups, &self.fences(&[0].into()));
         (count..limit).filter(|shard| self.keys.contains_key(shard)).collect()
     }
 

@@ -214,7 +214,11 @@ impl StreamWorld {
                 }
                 self.counts.scales += 1;
                 self.counts.replaced += u64::from(is_replaced);
-                let epoch = resize::next_epoch(groups, &self.streams.fences(1), Timestamp::from_millis(now));
+                let epoch = resize::next_epoch(
+                    groups,
+                    &self.streams.fences(&[0].into()),
+                    Timestamp::from_millis(now),
+                );
                 let layouts = Layouts::new(first.shard_count, target, epoch);
                 let spec = MigrationSpec {
                     resharding_id: format!("m{}", self.rpc_count),

@@ -54,6 +54,7 @@ impl StreamWorld {
             Op::Fence { shard, layout, group } => {
                 RedisReply::Fence(shard, self.streams.raise_and_read(shard, layout, group))
             }
+            Op::ReadFences(shards) => RedisReply::Fences(self.streams.fences(&shards)),
             Op::Scan { shard, group, request } => {
                 let reply = self.streams.scan(shard, group, &request);
                 if self.faults_enabled && self.rng.chance(0.3) {

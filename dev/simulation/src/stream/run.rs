@@ -2,10 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use rsc_group_core::Group;
+use rsc_group_core::resize::{inspected_shards, published_epoch};
 use rsc_protocol::admin::GroupState;
 use serde::{Deserialize, Serialize};
 
 use super::consumer::MAX_CALL_LEASES;
+use super::ledger::Message;
 use super::plan::{StreamMutant, StreamPlan};
 use super::producers::BLOCKED_KEY;
 use super::world::{GROUPS, StreamWorld};
@@ -258,7 +261,8 @@ fn unmet_condition(world: &StreamWorld) -> Option<String> {
         }
     }
     let now = world.groups[0].redis.time(world.now);
-    if !world.plan_next(&groups, now, &BTreeMap::new(), &world.streams.fences(count.max(1))).is_settled() {
+    let fences = world.streams.fences(&inspected_shards(&groups));
+    if !world.plan_next(&groups, now, &BTreeMap::new(), &fences).is_settled() {
         return Some("migrations-end: the planner has actions left".to_owned());
     }
     for group in &groups {
@@ -294,6 +298,23 @@ fn unfinished_other_key(world: &StreamWorld) -> Option<String> {
     unread_message(world, "other-keys-finish", count, is_healthy)
 }
 
+/// Returns whether no shard fence can lead the coordinator to a message of a lost layout.
+fn is_hidden(world: &StreamWorld, id: u64, message: &Message) -> bool {
+    let groups: Vec<Group> = world.stored().iter().map(|stored| stored.group.clone()).collect();
+    let published = published_epoch(&groups);
+    let fences = world.streams.fences(&inspected_shards(&groups));
+    if fences.values().any(|fence| fence.epoch() > published) {
+        return false;
+    }
+    // A producer that knows no epochs raises no fence.
+    let Some(&stamp) = world.streams.stamps.get(&id) else { return true };
+    // Any other has raised the fence of an old shard, and that of the message's own.
+    let is_own_fence_lost = world.streams.fence(message.shard).epoch() < stamp;
+    let is_superseded = stamp < published;
+    world.counts.lost_fences > 0
+        && (is_own_fence_lost || is_superseded || !fences.contains_key(&message.shard))
+}
+
 /// Describes the first message that `is_due`, and that a group has not acknowledged.
 fn unread_message(
     world: &StreamWorld,
@@ -302,9 +323,9 @@ fn unread_message(
     is_due: impl Fn(u64) -> bool,
 ) -> Option<String> {
     let lost = world.ledger.unacknowledged().find(|(id, message, _)| {
-        // The shard fences reveal a lost layout, unless they were lost too.
-        let is_hidden = !world.streams.stamps.contains_key(id) || world.counts.lost_fences > 0;
-        let is_documented = is_hidden && message.shard >= count && world.ledger.in_lost_activation(message);
+        let is_documented = message.shard >= count
+            && world.ledger.in_lost_activation(message)
+            && is_hidden(world, *id, message);
         !is_documented && is_due(*id)
     });
     lost.map(|(id, message, groups)| {

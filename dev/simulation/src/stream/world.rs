@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use rsc_client::state::{Batch, BatchOutcome};
 use rsc_group_core::resize::{DrainCheck, next_epoch};
-use rsc_group_core::{KeyOrder, Migration, ScanReply, ScanRequest, ShardFence};
+use rsc_group_core::{KeyOrder, Migration, ScanReply, ScanRequest, ShardFence, ShardSet};
 use rsc_protocol::ordering::ShardLayout;
 use rsc_protocol::retained::{ExpiredRecord, RetainedKeys};
 use rsc_protocol::routing::ProducerRouting;
@@ -104,6 +104,8 @@ pub(crate) enum Op {
         layout: ShardLayout,
         group: Option<usize>,
     },
+    /// Reads shard fences without raising them.
+    ReadFences(ShardSet),
     Scan {
         shard: u32,
         group: usize,
@@ -144,6 +146,7 @@ pub(crate) enum RedisReply {
     DrainCheck(u32, DrainCheck),
     Routing(Option<Box<ProducerRouting>>),
     Fence(u32, ShardFence),
+    Fences(BTreeMap<u32, ShardFence>),
     Scan(u32, ScanRequest, ScanReply),
     Retained(u32, RetainedKeys),
     /// The operation missed its deadline.

@@ -31,9 +31,13 @@ fn no_violation_with_crashes() {
 /// Redis loses a resize in every group, and no producer has left its layout in a shard fence.
 #[test]
 fn allows_unread_messages_after_a_lost_activation() {
-    let outcome = run_stream(StreamPlan::new(32, FaultMix::Rollback), false);
-    assert_eq!(outcome.violation, None);
-    assert!(outcome.counts.stranded > 0, "choose a seed that still strands messages");
+    let has_stranded_messages = (44..400).any(|seed| {
+        let plan = StreamPlan::new(seed, FaultMix::Rollback);
+        let outcome = run_stream(plan, false);
+        assert_eq!(outcome.violation, None, "{}", replay_hint(plan));
+        outcome.counts.stranded > 0
+    });
+    assert!(has_stranded_messages, "remove the allowance if no run needs it");
 }
 
 #[test]

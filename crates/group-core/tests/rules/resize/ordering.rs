@@ -8,7 +8,7 @@ use rsc_protocol::resize::{MigrationState, Retire};
 fn name(action: &Action) -> String {
     match action {
         Action::CheckDrained(_) => "prove".to_owned(),
-        Action::RaiseFences { .. } => "fences".to_owned(),
+        Action::RaiseFences { .. } | Action::ReadFences(_) => "fences".to_owned(),
         Action::Delete(_) => "delete".to_owned(),
         Action::Provision { group, .. } => format!("provision {}", group.consumer_group()),
         Action::Step { group, step, .. } => format!("{} {}", step.name(), group.consumer_group()),

@@ -77,7 +77,7 @@ impl Driver {
     fn execute(&mut self, stream: &mut Stream, action: &Action) -> Result<(), Failure> {
         match action {
             Action::CheckDrained(shards) => self.checks.extend(stream.check_drained(shards)),
-            Action::RaiseFences { .. } => {}
+            Action::RaiseFences { .. } | Action::ReadFences(_) => {}
             Action::Delete(shards) => self.checks.extend(stream.delete(shards)),
             Action::Provision { group, shards } => {
                 self.checks.clear();

@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use rsc_group_core::resize::{DrainCheck, Plan, StreamView, creation_time, next_epoch, plan_next};
+use rsc_group_core::resize::{
+    DrainCheck, Plan, StreamView, creation_time, inspected_shards, next_epoch, plan_next,
+};
 use rsc_group_core::{
     Command, Group, Layouts, MigrationSpec, MigrationStep, Reply, Settings, ShardFence, ShardSet,
 };
@@ -112,8 +114,7 @@ impl Stream {
         let groups = self.loaded();
         let fresh_id = format!("reshard-repair-{}", self.ids);
         // This model has no shard fences, so there is never one to raise.
-        let end = groups.iter().map(|group| group.read_set().end()).fold(1, usize::max);
-        let fences = (0..).take(end).map(|shard| (shard, ShardFence::default())).collect();
+        let fences = inspected_shards(&groups).iter().map(|shard| (shard, ShardFence::default())).collect();
         plan_next(&StreamView {
             groups: &groups,
             now: self.now,
