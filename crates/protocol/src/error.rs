@@ -123,8 +123,7 @@ error_codes! {
     UnmanagedConsumerGroup = ("UNMANAGED_CONSUMER_GROUP", 409, Reread),
     /// A shard's owner has not promised to follow requests, so it can neither retry nor skip a message.
     ///
-    /// An owner that has just started does so within seconds. With another project's client, remove the
-    /// message with `XACK`, which keeps no copy.
+    /// The owner uses another project's client. Remove the message with `XACK`, which keeps no copy.
     SkipNotSupported = ("SKIP_NOT_SUPPORTED", 409, Reread),
     /// Too many requests are waiting for the shard's owner.
     ///
@@ -137,10 +136,11 @@ error_codes! {
     /// target once the migration only waits for removed shards to drain. Wait, or roll it back. In
     /// `GET …/migrations`, `waitsFor` and `drain` show what remains.
     ActiveMigrationExists = ("ACTIVE_MIGRATION_EXISTS", 409, Reread),
-    /// After the resize, blocked keys would stop a group until someone repairs them. Nothing was changed.
+    /// After the resize or rollback, blocked keys would stop a group until someone repairs them. Nothing
+    /// was changed.
     ///
-    /// Fix or skip the messages that `rsc pending` shows. To resize anyway, pass `--force` to `rsc scale`,
-    /// or leave `rejectIfBlocked` out of the request.
+    /// Fix or skip the messages that `rsc pending` shows. To go ahead anyway, pass `--force`, or leave
+    /// `rejectIfBlocked` out of the request.
     GroupWouldStop = ("GROUP_WOULD_STOP", 409, Reread),
     /// A group is moving its cursors.
     ///

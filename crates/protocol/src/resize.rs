@@ -138,6 +138,9 @@ pub struct RollbackRequest {
     /// The reason, for the audit log. Optional.
     #[serde(default, deserialize_with = "crate::null_is_default")]
     pub reason: String,
+    /// Reject the request if blocked keys would stop a group until someone repairs them (extension).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub reject_if_blocked: bool,
     /// Check the request and return its result without changing anything (extension).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub dry_run: bool,

@@ -16,6 +16,12 @@ export function requester(session) {
   return session.user || sessionStorage.getItem(REQUESTER_KEY) || "";
 }
 
+/** The counterpart of `--force` for a resize and a rollback. */
+function forceField() {
+  const force = checkField("Go ahead even if blocked keys would then stop a group (--force)");
+  return { ...force, body: () => ({ rejectIfBlocked: !force.input.checked }) };
+}
+
 export function auditFields(session) {
   const name = textField("Requested by", requester(session), { required: true, maxlength: 200 });
   const reason = textField("Reason", "", { maxlength: 1000 }, "Required only if messages are lost.");
@@ -112,10 +118,12 @@ export function resize({ group, shardCount, suggested = shardCount, session, tag
   );
   const audit = auditFields(session);
   const plan = h("div", { class: "plan", "aria-live": "polite" });
+  const force = forceField();
   const endpoint = `streams/${path(group.stream)}/scale`;
   const request = () => ({
     targetShardCount: Number(target.input.value),
     retire: retire.input.value,
+    ...force.body(),
     ...audit.body(),
   });
   let planned = null;
@@ -152,6 +160,7 @@ export function resize({ group, shardCount, suggested = shardCount, session, tag
       h("p", {}, "Review the plan, then confirm the change."),
       target.element,
       retire.element,
+      force.element,
       audit.fields,
       plan,
     ],
@@ -159,7 +168,7 @@ export function resize({ group, shardCount, suggested = shardCount, session, tag
   );
   const change = dialog.buttons[1];
   change.hidden = true;
-  for (const input of [target.input, retire.input]) {
+  for (const input of [target.input, retire.input, force.input]) {
     input.addEventListener("input", () => {
       planned = null;
       change.hidden = true;
@@ -285,7 +294,8 @@ function optionalPlan(send) {
 export function rollBack({ group, migration, session, onDone }) {
   const audit = auditFields(session);
   const endpoint = adminPath(group, "migrations", migration.reshardingId, "rollback");
-  const send = (options) => post(endpoint, { ...audit.body(), ...options });
+  const force = forceField();
+  const send = (options) => post(endpoint, { ...audit.body(), ...force.body(), ...options });
   const plan = optionalPlan(send);
   new Dialog(
     ["Roll back the resize of ", isolated(group.stream)],
@@ -304,6 +314,7 @@ export function rollBack({ group, migration, session, onDone }) {
         h("span", { class: "name" }, migration.reshardingId),
         ` (${migrationTitle(migration)}). Rollback is possible until a shard key is deleted or the resize completes.`,
       ),
+      force.element,
       audit.fields,
       plan.element,
     ],

@@ -93,6 +93,25 @@ async fn names_members_that_ignore_the_watermark() {
 }
 
 #[tokio::test]
+async fn warns_of_a_writer_that_does_not_follow_resizes() {
+    let redis = RedisServer::start();
+    let daemon = daemon(&redis).start();
+    let cli = Cli::for_daemon(&daemon);
+    let stream = Stream::create(&daemon.api(), "orders", 2, &["g"]).await;
+    let publish = |key| redis.exec(&["XADD", key, "*", "rsc-key", "a", "rsc-epoch", "1"]);
+    publish("orders:0");
+    assert!(!expect(&cli, "scale orders 4 --dry-run", 0, &[]).await.contains("another client"));
+
+    redis.exec(&["XADD", "orders:1", "*", "key", "a"]);
+    publish("orders:1");
+    let warning = ["another client has written to shard 1, last at", "can run twice at once"];
+    expect(&cli, "scale orders 4 --dry-run", 0, &warning).await;
+    expect(&cli, "scale orders 4 --deprecated-after 1h", 0, &warning).await;
+    let id = &stream.migrations_of(stream.group()).await.migrations[0].resharding_id;
+    expect(&cli, &format!("rollback orders g {id}"), 0, &warning).await;
+}
+
+#[tokio::test]
 async fn shows_the_wait_and_gives_up_one_resize_at_a_time() {
     let redis = RedisServer::start();
     let daemon = daemon(&redis).start();
@@ -309,32 +328,79 @@ async fn restores_a_lost_fence_without_monitoring() {
     wait_until("the fence is restored", async || fence_epoch(&redis, 1) == epoch).await;
 }
 
-#[tokio::test]
-async fn repairs_a_lost_resize_without_monitoring() {
+/// Grows a stream, loses that in all keys but those of the `surviving` shards, and checks that a message in
+/// the last shard is delivered.
+async fn expect_repair_of_lost_growth(counts: &[u32], grown: u32, surviving: std::ops::Range<u32>) {
     let redis = RedisServer::start();
-    let start = || start_without_monitoring(&redis);
-    let first = start();
-    let mut stream = Stream::create(&first.api(), "orders", 2, &["g"]).await;
-    let key = Keys::default().metadata(stream.group());
-    let dump = redis.dump(&key).await.unwrap();
-    resize(&stream, 4).await;
-    add(&redis, "orders:3", 1..=2);
+    let first = start_without_monitoring(&redis);
+    let mut stream = Stream::create(&first.api(), "orders", counts[0], &["g"]).await;
+    for count in &counts[1..] {
+        resize(&stream, *count).await;
+    }
+    let before = redis.dump_all().await;
+    resize(&stream, grown).await;
+    let last = grown - 1;
+    add(&redis, &stream.key(last), 1..=2);
     drop(first);
-    redis.restore(&key, &dump).await;
+    let shard_keys = |shard| [stream.key(shard), fence_key("orders", shard)];
+    for key in (0..grown).filter(|shard| !surviving.contains(shard)).flat_map(shard_keys) {
+        match before.get(&key) {
+            Some(dump) => redis.restore(&key, dump).await,
+            None => redis.exec(&["DEL", &key]),
+        }
+    }
+    let metadata = Keys::default().metadata(stream.group());
+    redis.restore(&metadata, &before[&metadata]).await;
 
-    let second = start();
+    let second = start_without_monitoring(&redis);
     stream.connect_to(&second.api());
-    wait_until("a repair drains the extra shard", async || {
-        let rows = stream.migrations_of(stream.group()).await.migrations;
-        rows.iter().any(|row| {
-            row.kind == MigrationKind::Repair && row.drain.iter().any(|it| it.shard_index == 3 && !it.empty)
-        })
+    let mut member = Member::new(&second.api(), stream.group(), "m");
+    wait_until("a member reads the last shard", async || {
+        member.heartbeat().await;
+        member.owned.contains(&last)
     })
     .await;
-    let cli = Cli::for_daemon(&second);
-    expect(&cli, "migrations orders", 0, &["repair to 2 shards", "Redis lost a resize to 4 shards"]).await;
-    redis.exec(&["XGROUP", "SETID", "orders:3", "g", "$"]);
-    stream.settle_at(2).await;
+    let count = counts[counts.len() - 1];
+    let [repair, reason] =
+        [format!("repair to {count} shard"), format!("Redis lost a resize to {grown} shards")];
+    expect(&Cli::for_daemon(&second), "migrations orders", 0, &[&repair, &reason]).await;
+    member.leave().await;
+    redis.exec(&["XGROUP", "SETID", &stream.key(last), "g", "$"]);
+    stream.settle_at(count).await;
+}
+
+#[tokio::test]
+async fn repairs_a_lost_resize_without_monitoring() {
+    expect_repair_of_lost_growth(&[2], 4, 0..4).await;
+}
+
+/// On a cluster, one node can have the metadata, the old shards and some of the added ones.
+#[tokio::test]
+async fn repairs_a_lost_growth_that_only_added_shards_show() {
+    expect_repair_of_lost_growth(&[1], 4, 2..4).await;
+}
+
+/// A producer that still has the lost layout raises the fence of the shard that it writes to.
+#[tokio::test]
+async fn repairs_a_lost_growth_that_only_a_kept_shard_shows() {
+    expect_repair_of_lost_growth(&[8, 1], 8, 7..8).await;
+}
+
+#[tokio::test]
+async fn older_fences_of_kept_shards_do_not_undo_a_shrink() {
+    let redis = RedisServer::start();
+    let daemon = start_without_monitoring(&redis);
+    let stream = Stream::create(&daemon.api(), "orders", 4, &["g"]).await;
+    add(&redis, "orders:4", 1..=1);
+    resize(&stream, 3).await;
+    let kept_epoch = fence_epoch(&redis, 3);
+    resize(&stream, 1).await;
+    // Even a request that changes nothing has the planner compare the fences.
+    resize(&stream, 1).await;
+    let rows = stream.migrations_of(stream.group()).await.migrations;
+    assert_eq!(Vec::from_iter(rows.iter().map(|row| row.kind)), [MigrationKind::Resize; 2]);
+    assert_eq!(fence_epoch(&redis, 3), kept_epoch);
+    assert_eq!(fence_epoch(&redis, 4), None, "another application's stream is only inspected");
 }
 
 #[tokio::test]

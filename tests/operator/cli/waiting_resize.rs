@@ -106,11 +106,11 @@ async fn refuses_a_resize_if_more_keys_are_blocked_than_can_be_held() {
 }
 
 #[tokio::test]
-async fn refuses_a_resize_if_one_message_would_stop_the_group() {
+async fn refuses_a_resize_or_rollback_if_one_message_would_stop_the_group() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).start();
     let cli = Cli::for_daemon(&daemon);
-    Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
+    let stream = Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
     let keyed: String = redis.query(&["XADD", "orders:0", "*", "rsc-key", "a"]);
     let finished = publish(&redis, 0, 1);
     let keyed_by_field = publish(&redis, 0, 1);
@@ -130,7 +130,15 @@ async fn refuses_a_resize_if_one_message_would_stop_the_group() {
     }
     let refused = cli.run(&["scale", "orders", "8", "--yes"]).await;
     assert!(refused.code == 4 && refused.stderr.contains("--force"), "{refused:?}");
-    assert!(run(&cli, "scale orders 8 --force").await.contains("has no rsc-key"));
+    assert!(run(&cli, "scale orders 8 --force --deprecated-after 1h").await.contains("has no rsc-key"));
+
+    let id = &stream.migrations_of(stream.group()).await.migrations[0].resharding_id;
+    for flag in ["--dry-run", "--yes", "--wait"] {
+        let refused = cli.run(&["rollback", "orders", "g", id, flag]).await;
+        assert!(refused.code == 4 && refused.stderr.contains("--force"), "{refused:?}");
+    }
+    assert!(!stream.migration(id).await[0].state.is_rollback());
+    assert!(run(&cli, &format!("rollback orders g {id} --force")).await.contains("has no rsc-key"));
 }
 
 #[tokio::test]

@@ -88,7 +88,7 @@ impl Resizes {
     /// Rolls back a resize in all groups of the stream (protocol: "Resizing").
     ///
     /// # Errors
-    /// `MIGRATION_NOT_FOUND` or `ROLLBACK_NOT_ALLOWED`. See also protocol: "HTTP API".
+    /// `MIGRATION_NOT_FOUND`, `ROLLBACK_NOT_ALLOWED` or `GROUP_WOULD_STOP`. See also protocol: "HTTP API".
     pub async fn roll_back(
         self: &Arc<Self>,
         group: &GroupKey,
@@ -128,9 +128,8 @@ async fn check_and_scale(
         blocked::ensure_free_memory(&resizes.health).await?;
     }
     // This comes first, because the backlog afterwards includes messages that nothing waits for.
-    let waits = forecast(resizes, &groups, target).await;
-    let rejection = waits.rejection().filter(|_| request.reject_if_blocked);
-    let mut warnings = waits.into_warnings();
+    let Forecast { mut warnings, rejection } =
+        forecast(resizes, &groups, target, request.reject_if_blocked).await;
     if request.retire == Some(Retire::Delete) {
         warnings.extend(warnings::of_shard_deletion(&resizes.storage, prefix, &groups, target).await?);
     }
@@ -162,11 +161,16 @@ async fn check_and_scale(
 }
 
 /// Predicts the waits that follow if `groups` change to `shard_count`.
-async fn forecast(resizes: &Resizes, groups: &[Group], shard_count: u32) -> Forecast {
+async fn forecast(
+    resizes: &Resizes,
+    groups: &[Group],
+    shard_count: u32,
+    reject_if_blocked: bool,
+) -> Forecast {
     if changes_nothing(groups, shard_count) {
         return Forecast::default();
     }
-    Forecast::read(&resizes.storage, groups).await
+    Forecast::read(&resizes.storage, groups, reject_if_blocked).await
 }
 
 /// The action that a scale request leads to.
@@ -383,7 +387,7 @@ async fn lock_and_roll_back(
     let prefix = group.stream_prefix();
     let roll_back = |token| async move { roll_back_locked(resizes, group, id, request, &token).await };
     let result = resizes.locks.locked(prefix, roll_back).await;
-    let RollbackRequest { requested_by, reason, dry_run } = request;
+    let RollbackRequest { requested_by, reason, dry_run, .. } = request;
     if *dry_run {
         return result;
     }
@@ -423,11 +427,14 @@ async fn roll_back_locked(
     {
         return Err(rollback_not_allowed(migration));
     }
-    let warnings = if is_repeat {
-        Vec::new()
+    let Forecast { warnings, rejection } = if is_repeat {
+        Forecast::default()
     } else {
-        forecast(resizes, &groups, migration.from_shard_count).await.into_warnings()
+        forecast(resizes, &groups, migration.from_shard_count, request.reject_if_blocked).await
     };
+    if let Some(rejection) = rejection {
+        return Err(rejection);
+    }
     if request.dry_run {
         blocked::ensure_writable(&resizes.health, &groups).await?;
         if published && !is_repeat {

@@ -16,6 +16,7 @@ use rsc_protocol::lag::Backlog;
 use rsc_protocol::pending::{KeyReport, KeyState, ShardReport};
 use rsc_store::{MessageStore, ShardSample, StoreError};
 
+use super::key_order;
 use crate::stream::samples::{backlog, sample_now};
 
 /// A backlog is worth a warning once its oldest message is this old.
@@ -40,37 +41,45 @@ struct Blocked {
     obstacle: Option<String>,
 }
 
-/// A description of each group that will not finish its messages promptly.
+/// The predicted effects of a change of the shard count, by a resize or by a rollback.
 #[derive(Default)]
 pub(super) struct Forecast {
+    pub(super) warnings: Vec<String>,
+    /// The error for a request that must not stop any group, if it would.
+    pub(super) rejection: Option<CoordinatorError>,
+}
+
+/// A description of each group that will not finish its messages promptly.
+#[derive(Default)]
+struct Delays {
     /// The groups that would stop until someone repairs their blocked keys.
     stops: Vec<String>,
     waits: Vec<String>,
 }
 
 impl Forecast {
-    /// Reads the backlogs of `groups`. A failure becomes a warning, so that it does not prevent the resize.
-    pub(super) async fn read(storage: &Storage, groups: &[Group]) -> Self {
-        let mut forecast = Forecast::default();
-        if let Err(error) = forecast.add_groups(storage, groups).await {
-            forecast.waits.push(format!("could not check which groups will wait: {error}"));
+    /// Reads the backlogs of `groups` and their stream's newest messages.
+    ///
+    /// A failure becomes a warning, so that it does not prevent the resize.
+    pub(super) async fn read(storage: &Storage, groups: &[Group], reject_if_blocked: bool) -> Self {
+        let mut delays = Delays::default();
+        if let Err(error) = delays.add_groups(storage, groups).await {
+            delays.waits.push(format!("could not check which groups will wait: {error}"));
         }
-        forecast
-    }
-
-    /// Returns the error for a request that must not stop any group.
-    pub(super) fn rejection(&self) -> Option<CoordinatorError> {
-        if self.stops.is_empty() {
-            return None;
+        let rejection = (reject_if_blocked && !delays.stops.is_empty()).then(|| {
+            CoordinatorError::new(ErrorCode::GroupWouldStop, delays.stops.join("; "))
+                .with_hint("fix or skip the messages that rsc pending shows, or accept the stop with --force")
+        });
+        let mut warnings = [delays.stops, delays.waits].concat();
+        match key_order::other_writers(storage, groups).await {
+            Ok(warning) => warnings.extend(warning),
+            Err(error) => warnings.push(format!("could not check for other writers: {error}")),
         }
-        let error = CoordinatorError::new(ErrorCode::GroupWouldStop, self.stops.join("; "));
-        Some(error.with_hint("fix or skip the messages that rsc pending shows, or use rsc scale --force"))
+        Forecast { warnings, rejection }
     }
+}
 
-    pub(super) fn into_warnings(self) -> Vec<String> {
-        [self.stops, self.waits].concat()
-    }
-
+impl Delays {
     async fn add_groups(&mut self, storage: &Storage, groups: &[Group]) -> Result<()> {
         let delay = NOTICEABLE_DELAY.min(storage.settings.lag.stall_timeout);
         let samples = read_shards(storage, groups).await?;

@@ -10,6 +10,7 @@ use serde_json::json;
 use super::groups::has_metadata;
 use super::mutation::{Mutation, Outcome, print_warnings};
 use super::resize_wait::{ResizeWaiter, WaitArguments};
+use super::scale::ForceArgument;
 use crate::admin::api::client::Client;
 use crate::admin::args::{ChangeArguments, CommonArguments, GroupArguments};
 use crate::admin::error::CommandResult;
@@ -54,6 +55,8 @@ pub struct RollbackArguments {
     /// Migration id, as shown by rsc migrations
     #[arg(value_name = "MIGRATION")]
     migration: String,
+    #[command(flatten)]
+    force: ForceArgument,
     #[command(flatten)]
     wait: WaitArguments,
     #[command(flatten)]
@@ -151,14 +154,16 @@ pub(crate) async fn roll_back(
         })
     };
     let path = ["streams", stream, "groups", group, "migrations", id, "rollback"];
-    let mut mutation = Mutation { method: Method::POST, path: &path, body: json!({}) };
+    let body = json!({"rejectIfBlocked": arguments.force.rejects_if_blocked()});
+    let mut mutation = Mutation { method: Method::POST, path: &path, body };
     if !arguments.wait.is_requested() {
         return mutation.run(client, screen, &arguments.change, describe).await;
     }
     mutation.confirm(client, screen, &arguments.change, describe).await?;
+    // Once the rollback has started, only the waiter may make requests: it outlasts a coordinator's restart.
+    let groups = client.group_names(stream).await?;
     let response = mutation.request::<MigrationResponse>(client, &arguments.change, false).await?;
     print_warnings(&response.value.warnings);
-    let groups = client.group_names(stream).await?;
     let waiter = ResizeWaiter::for_rollback(client, &arguments.wait, response.value, groups);
     waiter.wait(screen, &response.text).await
 }

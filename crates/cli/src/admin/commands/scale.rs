@@ -41,15 +41,28 @@ pub struct ScaleArguments {
     /// not complete earlier
     #[arg(long, value_name = "TIME", value_parser = parse_future_time)]
     deprecated_after: Option<Timestamp>,
-    /// Resize even if blocked keys would then stop a group until someone repairs them
-    #[arg(long)]
-    force: bool,
+    #[command(flatten)]
+    force: ForceArgument,
     #[command(flatten)]
     wait: WaitArguments,
     #[command(flatten)]
     change: ChangeArguments,
     #[command(flatten)]
     pub(crate) common: CommonArguments,
+}
+
+/// `--force` of `rsc scale` and `rsc rollback`.
+#[derive(Args, Clone, Debug)]
+pub(super) struct ForceArgument {
+    /// Go ahead even if blocked keys would then stop a group until someone repairs them
+    #[arg(long)]
+    force: bool,
+}
+
+impl ForceArgument {
+    pub(super) fn rejects_if_blocked(&self) -> bool {
+        !self.force
+    }
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -75,7 +88,7 @@ impl ScaleArguments {
                 RetireMode::Keep => Retire::Keep,
                 RetireMode::Delete => Retire::Delete,
             }),
-            reject_if_blocked: !self.force,
+            reject_if_blocked: self.force.rejects_if_blocked(),
             dry_run,
         };
         client.mutate(Method::POST, &["streams", &self.stream, "scale"], &json!(request)).await

@@ -6,23 +6,18 @@
 use std::collections::{BTreeMap, HashMap};
 use std::hash::{BuildHasher, RandomState};
 
-use futures_util::{StreamExt, TryStreamExt, stream};
+use futures_util::TryStreamExt;
 use rsc_actors::error::Result;
 use rsc_actors::storage::Storage;
 use rsc_protocol::envelope::{self, dead_letter, field};
 use rsc_protocol::hash::shard_of;
-use rsc_protocol::keys::shard_key;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::ordering::ShardLayout;
-use rsc_store::{MessageRange, StreamMessage};
+use rsc_store::StreamMessage;
 
 use crate::data::stream::failed;
 use crate::stream::dead_letter::split;
-
-/// The number of messages that are examined in all shards together, and at most in one.
-const MAX_MESSAGES: usize = 32_000;
-const MAX_MESSAGES_PER_SHARD: usize = 1_000;
-const CONCURRENT_READS: usize = 4;
+use crate::stream::newest_messages;
 
 /// Where producers have put keys since the stream's last resize, as far as each shard's newest messages show.
 pub(super) struct FieldKeys {
@@ -43,28 +38,18 @@ impl FieldKeys {
         dead_letters: &[StreamMessage],
     ) -> Result<Option<Self>> {
         let Some(name) = key_field(dead_letters).filter(|_| layout.shard_count > 1) else { return Ok(None) };
-        let range = MessageRange {
-            lowest: resized_at(layout),
-            highest: EntryId::MAX,
-            newest_first: true,
-            limit: (MAX_MESSAGES / layout.shard_count as usize).clamp(1, MAX_MESSAGES_PER_SHARD),
-        };
-        let messages = storage.messages()?;
-        let read_shard = |shard: u32| async move {
-            let page = messages.preview_stream(&shard_key(prefix, shard), &range).await;
-            page.map(|page| (shard, page)).map_err(failed("read the newest messages", prefix))
-        };
         let mut keys = FieldKeys {
             layout,
             newest: HashMap::new(),
             hasher: RandomState::new(),
             has_foreign_producer: false,
         };
-        let mut pages = stream::iter(0..layout.shard_count)
-            .map(read_shard)
-            .buffered(storage.concurrency(CONCURRENT_READS));
-        while let Some((shard, page)) = pages.try_next().await? {
-            for message in &page.messages {
+        let mut shards =
+            newest_messages::read(storage.messages()?, prefix, layout.shard_count, resized_at(layout));
+        while let Some((shard, messages)) =
+            shards.try_next().await.map_err(failed("read the newest messages", prefix))?
+        {
+            for message in &messages {
                 keys.add(shard, message, name);
             }
         }

@@ -149,8 +149,12 @@ mod real_time {
             })
             .await;
             wait_for_migration(&coordinator, &groups, &id, 0, MigrationState::Deprecated).await;
-            let rollback =
-                RollbackRequest { requested_by: "test".into(), reason: "a test".into(), dry_run: false };
+            let rollback = RollbackRequest {
+                requested_by: "test".into(),
+                reason: "a test".into(),
+                reject_if_blocked: false,
+                dry_run: false,
+            };
             let rejected = coordinator.resizes().roll_back(&groups[1], &id, rollback.clone()).await;
             assert_eq!(code(rejected), "ROLLBACK_NOT_ALLOWED");
             let id = scale(&coordinator, 5).await.unwrap();
