@@ -1,9 +1,9 @@
 //! The coordinator reads key lists and stores requests. No consumer follows them in these tests.
 
-use rsc_protocol::ErrorCode;
 use rsc_protocol::hash::{key_hash, shard_of};
 use rsc_protocol::key_list::{page_field, page_of};
 use rsc_protocol::keys::{fence_key, mailbox_key, shard_key};
+use rsc_protocol::{ErrorCode, HeartbeatRequest};
 use rsc_testkit::{Daemon, Member, RedisServer, Response, Stream, wait_until};
 use serde_json::{Value, json};
 
@@ -259,4 +259,19 @@ async fn refuses_ambiguous_requests_and_owners_that_do_not_follow_them() {
         response.expect_error(ErrorCode::SkipNotSupported);
     }
     assert!(fixture.requests(0).is_empty());
+}
+
+/// The owner of a new shard stores the shard's first report only after `on_assigned`.
+#[tokio::test]
+async fn accepts_requests_for_an_owner_that_has_yet_to_report() {
+    let fixture = Fixture::new(1).await;
+    let mut owner = fixture.add_owner().await;
+    let request = HeartbeatRequest { watermark: Some(0), ..owner.request() };
+    owner.send(&request).await;
+    let backlog = fixture.post("skip", json!({"key": "a", "backlog": true}));
+    let message = fixture.post("skip", json!({"shardIndex": 0, "id": "1-1"}));
+    for response in <[Response; 2]>::from(tokio::join!(backlog, message)) {
+        response.success();
+    }
+    assert_eq!(fixture.requests(0).split(' ').count(), 2);
 }

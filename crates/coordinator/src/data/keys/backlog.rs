@@ -110,7 +110,9 @@ impl BacklogSkip {
         let status = views.status(&group, &self.key);
         let shards = confirmed.unwrap_or_else(|| views.shards_of_key(&group, &self.key));
         let last_ids = self.last_ids(&shards, limit).await?;
-        let group = self.data.load_group_for_requests(&self.group, &shards).await?;
+        // The search may have taken long enough for a resize or a handoff.
+        let group = load_group(&self.data.catalog, &self.group).await?;
+        self.data.check_owners(&group, &shards).await?;
         let dead_letter_key = dead_letter_key(&self.group);
         if self.disposal != Disposal::Discard {
             // Fails if the key has another type.

@@ -15,12 +15,9 @@ use tokio::time::Instant;
 use crate::data::DataOperations;
 use crate::data::stream::failed;
 use crate::metrics;
-use crate::stream::groups::load_group;
 
 /// Number of shards that are read or written concurrently.
 const MAX_IN_FLIGHT: usize = 16;
-/// How long a request waits for the first report of an owner that has just been granted a shard.
-const FIRST_REPORT_WAIT: Duration = Duration::from_secs(3);
 /// How long a request waits for acknowledgements. An owner reads its requests once per second.
 pub(super) const MAX_WAIT: Duration = Duration::from_secs(4);
 /// How long a request waits for an owner to make room in its list.
@@ -47,12 +44,13 @@ pub(super) struct ShardRequests {
 
 /// Returns whether `owner` has promised to follow requests in `report`, or can be expected to.
 ///
-/// A new owner stores its first report only after `on_assigned`, which can take long. Until then, the former
-/// owner's promise counts, unless the heartbeats show a client without the protocol's extensions.
+/// A new owner stores its first report only after `on_assigned`, which can take long. Until then it is
+/// expected to, unless its heartbeats show a client without the protocol's extensions.
 pub(super) fn follows_requests(group: &Group, owner: &str, report: Option<&ShardReport>) -> bool {
-    let Some(report) = report.filter(|report| report.key_list.is_some()) else { return false };
-    report.is_from(owner, group.instance_id_of(owner))
-        || group.members.get(owner).is_some_and(|member| member.keeps_order)
+    match report.filter(|report| report.is_from(owner, group.instance_id_of(owner))) {
+        Some(own_report) => own_report.key_list.is_some(),
+        None => group.members.get(owner).is_some_and(|member| member.keeps_order),
+    }
 }
 
 /// Returns the error for shards whose lists have taken no request.
@@ -89,44 +87,25 @@ impl DataOperations {
         self.tasks.run_detached((!dry_run).then_some(InDoubt::KeyRequest), counted).await
     }
 
-    /// Loads a group in which the owners of `shards` all follow requests.
+    /// Checks that the owners of `shards` all follow requests.
     ///
     /// # Errors
-    /// Same as [`load_group`], plus `SKIP_NOT_SUPPORTED`.
-    pub(super) async fn load_group_for_requests(&self, key: &GroupKey, shards: &ShardSet) -> Result<Group> {
-        let deadline = Instant::now() + FIRST_REPORT_WAIT;
-        loop {
-            let group = load_group(&self.catalog, key).await?;
-            let Some(refusal) = self.find_unsupported_owner(&group, shards.iter().collect()).await? else {
-                return Ok(group);
-            };
-            if Instant::now() >= deadline {
-                return Err(refusal);
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-    }
-
-    async fn find_unsupported_owner(
-        &self,
-        group: &Group,
-        shards: Vec<u32>,
-    ) -> Result<Option<CoordinatorError>> {
+    /// `SKIP_NOT_SUPPORTED` if one does not.
+    pub(super) async fn check_owners(&self, group: &Group, shards: &ShardSet) -> Result<()> {
         let owners = &group.owners();
         let check = |shard: u32| async move {
-            let Some(&owner) = owners.get(&shard) else { return Ok(None) };
+            let Some(&owner) = owners.get(&shard) else { return Ok(()) };
             // Only the report is needed, so any key will do.
             let report = self.read_key_view(&group.key, shard, b"").await?.report;
             if follows_requests(group, owner, report.as_ref()) {
-                return Ok(None);
+                return Ok(());
             }
             let message = format!("member {owner:?} has not promised to follow requests in shard {shard}");
-            let hint = "if it has just started, try again; otherwise its client can neither retry nor skip on \
-                        request, so remove a message with XACK, which keeps no copy";
-            Ok(Some(CoordinatorError::new(ErrorCode::SkipNotSupported, message).with_hint(hint)))
+            let hint = "its client can neither retry nor skip on request, so remove a message with XACK, \
+                        which keeps no copy";
+            Err(CoordinatorError::new(ErrorCode::SkipNotSupported, message).with_hint(hint))
         };
-        let refusals = for_each_shard(self, shards, check).await?;
-        Ok(refusals.into_iter().flatten().next())
+        for_each_shard(self, shards.iter().collect(), check).await.map(drop)
     }
 
     pub(super) async fn read_key_view(&self, group: &GroupKey, shard: u32, key: &[u8]) -> Result<KeyView> {

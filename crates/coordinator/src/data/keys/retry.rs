@@ -77,13 +77,12 @@ impl DataOperations {
 
 impl Retry {
     async fn run(&self, dry_run: bool) -> Result<RetryResponse> {
-        let mut group = load_group(&self.data.catalog, &self.group).await?;
+        let group = load_group(&self.data.catalog, &self.group).await?;
         let mut response = RetryResponse { dry_run, ..RetryResponse::default() };
-        let (mut targets, unexamined) = self.select(&group, &mut response).await?;
-        // The messages may be with an owner that has just started, or that has to be refused.
-        if targets.is_empty() && !unexamined.is_empty() {
-            group = self.data.load_group_for_requests(&self.group, &unexamined).await?;
-            (targets, _) = self.select(&group, &mut response).await?;
+        let (targets, unexamined) = self.select(&group, &mut response).await?;
+        // The messages may be with an owner that has to be refused.
+        if targets.is_empty() {
+            self.data.check_owners(&group, &unexamined).await?;
         }
         let being_read = key_status::shards_being_read(&group);
         let to_request = |target: &Target| KeyRequest::Retry { id: target.id, attempts: target.deliveries };

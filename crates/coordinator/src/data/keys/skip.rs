@@ -140,26 +140,23 @@ impl Skip {
 
     /// Finds the messages, and checks only the owners of their shards.
     async fn find_targets(&self, scope: &Scope) -> Result<(Group, Targets)> {
-        match scope {
+        let group = load_group(&self.data.catalog, &self.group).await?;
+        let targets = match scope {
             Scope::One { shard, id } => {
-                let shards = ShardSet::from_iter([*shard]);
-                let group = self.data.load_group_for_requests(&self.group, &shards).await?;
-                let targets = skip_targets::by_id(&self.data, &group, *shard, *id).await?;
-                Ok((group, targets))
+                self.data.check_owners(&group, &ShardSet::from_iter([*shard])).await?;
+                skip_targets::by_id(&self.data, &group, *shard, *id).await?
             }
             Scope::Selected { selection, only } => {
-                let mut group = load_group(&self.data.catalog, &self.group).await?;
-                let mut targets =
+                let targets =
                     skip_targets::by_selection(&self.data, &group, selection, only.as_ref()).await?;
-                // The messages may be with an owner that has just started, or that has to be refused.
-                if targets.found.is_empty() && !targets.unsupported.is_empty() {
-                    group = self.data.load_group_for_requests(&self.group, &targets.unsupported).await?;
-                    targets =
-                        skip_targets::by_selection(&self.data, &group, selection, only.as_ref()).await?;
+                // The messages may be with an owner that has to be refused.
+                if targets.found.is_empty() {
+                    self.data.check_owners(&group, &targets.unsupported).await?;
                 }
-                Ok((group, targets))
+                targets
             }
-        }
+        };
+        Ok((group, targets))
     }
 
     /// Stores a request for each target, and returns those for which the lists had room.

@@ -29,9 +29,8 @@ const LEASE_MS: u64 = 2_000;
 const SEEK_GAP_US: u64 = 1_500_000;
 /// The errors of a request that meets the stream's deletion, or a shard that was just removed.
 const GONE: [ErrorCode; 3] = [ErrorCode::StreamNotFound, ErrorCode::GroupNotFound, ErrorCode::NotFound];
-/// The errors of a request that meets the stream's deletion, or an owner that was cut off before it reported.
-const NOT_FOLLOWED: [ErrorCode; 3] =
-    [ErrorCode::StreamNotFound, ErrorCode::GroupNotFound, ErrorCode::SkipNotSupported];
+/// The errors of a request that meets the stream's deletion.
+const DELETED: [ErrorCode; 2] = [ErrorCode::StreamNotFound, ErrorCode::GroupNotFound];
 
 pub(super) struct Admin {
     apis: Vec<Api>,
@@ -81,18 +80,17 @@ impl Admin {
     }
 
     pub(super) async fn retry_all(&self, group: &str) {
-        self.change(Method::POST, &format!("/groups/{group}/retry"), json!({"all": true}), &NOT_FOLLOWED)
-            .await;
+        self.change(Method::POST, &format!("/groups/{group}/retry"), json!({"all": true}), &DELETED).await;
     }
 
     pub(super) async fn skip_backlog(&self, group: &str, key: &str) {
         let body = json!({"key": key, "backlog": true});
-        self.change(Method::POST, &format!("/groups/{group}/skip"), body, &NOT_FOLLOWED).await;
+        self.change(Method::POST, &format!("/groups/{group}/skip"), body, &DELETED).await;
     }
 
     pub(super) async fn cancel(&self, group: &str, key: &str) {
         let body = json!({"key": key, "backlog": true, "cancel": true});
-        self.change(Method::POST, &format!("/groups/{group}/skip"), body, &NOT_FOLLOWED).await;
+        self.change(Method::POST, &format!("/groups/{group}/skip"), body, &DELETED).await;
     }
 
     /// Redrives the dead letters of all groups.
