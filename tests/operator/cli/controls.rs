@@ -218,6 +218,28 @@ async fn seek_needs_the_permission_and_the_redis_group_and_can_be_cancelled() {
 }
 
 #[tokio::test]
+async fn seek_waits_through_a_restart_of_the_only_coordinator() {
+    let redis = RedisServer::start();
+    let mut first = Daemon::redis(&redis).long_lease().start();
+    let stream = Stream::create(&first.api(), "orders", 1, &["g"]).await;
+    let proxy = Proxy::start(first.port());
+    let cli = Cli::for_urls(&[&proxy.http_url()]);
+    let mut poll = proxy.delay_next("/settings");
+    let restart = async {
+        poll.reached().await;
+        first.kill();
+        poll.release();
+        let second = Daemon::redis(&redis).long_lease().start();
+        proxy.set_upstream(Some(second.port()));
+        second
+    };
+    let (run, second) = tokio::join!(cli.run(&["seek", "orders", "g", "--to", "earliest"]), restart);
+    let run = run.expect_success();
+    assert!(run.stderr.contains("retrying") && run.stdout.contains("the seek has ended"), "{run:?}");
+    assert!(second.api().get(&monitoring_path(stream.group())).await.json()["controls"].is_null());
+}
+
+#[tokio::test]
 async fn start_position_applies_only_to_existing_shards() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();

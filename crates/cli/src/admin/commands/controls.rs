@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::mutation::{Mutation, print_warnings};
+use super::outage::OutageTolerance;
 use crate::admin::api::client::{Client, ResponseBody, monitoring_path};
 use crate::admin::args::{ChangeArguments, CommonArguments, GroupArguments};
 use crate::admin::error::{CommandError, CommandResult};
@@ -289,11 +290,14 @@ async fn wait_for_seek(
     started: &Seek,
 ) -> CommandResult {
     let mut explain_at = (!screen.is_json()).then(|| Instant::now() + EXPLAIN_INTERVAL);
+    let mut tolerance = OutageTolerance::limited();
     loop {
-        let current: ControlsResponse = client
-            .fetch(&arguments.control.path("settings"))
-            .await
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let poll = client.fetch::<ControlsResponse>(&arguments.control.path("settings")).await;
+        let answer = tolerance
+            .accept(poll)
             .map_err(|error| error.with_hint("the seek continues in the background"))?;
+        let Some(current) = answer else { continue };
         let Some(seek) = current.controls.seek.filter(|seek| seek.seek_id == started.seek_id) else {
             return Ok(());
         };
@@ -307,7 +311,6 @@ async fn wait_for_seek(
                 explain_at = None;
             }
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 

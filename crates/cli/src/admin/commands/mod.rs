@@ -16,6 +16,7 @@ pub(crate) mod login;
 pub(crate) mod migrations;
 mod mutation;
 pub(crate) mod ordering;
+mod outage;
 pub(crate) mod pending;
 pub(crate) mod problems;
 mod resize_progress;

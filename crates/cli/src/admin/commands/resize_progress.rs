@@ -21,7 +21,7 @@ const LINE_INTERVAL: Duration = Duration::from_secs(60);
 pub(super) struct Progress {
     spinner: Option<ProgressBar>,
     printed_at: Instant,
-    /// Whether the last printed line named a problem or an error.
+    /// Whether the last printed line named a problem.
     was_blocked: bool,
 }
 
@@ -44,13 +44,11 @@ impl Progress {
         self.show_line(describe_remaining(status, local_time()), blocker);
     }
 
-    pub(super) fn show_error(&mut self, text: &str) {
-        self.show_line("retrying".to_owned(), Some(escaped(text)));
-    }
-
-    pub(super) fn end(&self) {
-        if let Some(spinner) = &self.spinner {
+    /// Removes the line from a terminal, until it is shown again.
+    pub(super) fn clear(&mut self) {
+        if let Some(spinner) = &mut self.spinner {
             spinner.finish_and_clear();
+            *spinner = ProgressBar::new_spinner();
         }
     }
 

@@ -15,6 +15,7 @@ use serde_json::{Map, Value, json};
 use super::held_keys::{NamedKey, ResizeStatus, Settling};
 use super::migrations::describe_progress;
 use super::ordering::describe_key_order_wait;
+use super::outage::OutageTolerance;
 use super::problems;
 use super::resize_progress::Progress;
 use crate::admin::api::client::{Client, monitoring_path};
@@ -24,8 +25,6 @@ use crate::admin::output::screen::Screen;
 use crate::admin::output::shell::shell_command;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// `--wait` fails after all coordinators have been unreachable for this long.
-const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Args, Clone, Debug)]
 pub(super) struct WaitArguments {
@@ -95,7 +94,7 @@ impl<'a> ResizeWaiter<'a> {
         let mut status = ResizeStatus { migrations: self.accepted.clone(), ..ResizeStatus::default() };
         let mut progress = Progress::new();
         let result = self.follow(&mut status, &mut progress).await;
-        progress.end();
+        progress.clear();
         let mut keys = Vec::new();
         if result.is_ok() {
             let idle = status.groups.iter().filter(|(_, group)| !group.has_consumers);
@@ -149,34 +148,26 @@ impl<'a> ResizeWaiter<'a> {
     /// Polls until the resize is complete, or waits only for held keys. Updates `status`.
     async fn follow(&self, status: &mut ResizeStatus, progress: &mut Progress) -> CommandResult {
         let started = Instant::now();
-        let mut last_response = Instant::now();
+        let mut tolerance = OutageTolerance::limited();
         let mut groups: BTreeSet<String> = self.groups.iter().cloned().collect();
         let mut settling = Settling::default();
         let mut found = Vec::new();
         loop {
-            match self.poll(&groups).await {
-                Ok(current) => {
-                    last_response = Instant::now();
-                    *status = current;
-                    if !self.is_rollback {
-                        check_not_rolled_back(&status.migrations)?;
-                    }
-                    check_not_replaced(&status.migrations)?;
-                    if status.is_complete() || settling.observe(status, local_time()) {
-                        return Ok(());
-                    }
-                    // A group that was created meanwhile has joined the migration.
-                    let draining = status.drain_waits().filter(|(_, wait)| wait.coordinated);
-                    groups.extend(draining.map(|(_, wait)| wait.consumer_group.clone()));
-                    found = problems::fetch_for_resize(self.client, &self.stream).await;
-                    progress.show(status, &found);
+            let poll = self.poll(&groups).await.inspect_err(|_| progress.clear());
+            if let Some(current) = tolerance.accept(poll)? {
+                *status = current;
+                if !self.is_rollback {
+                    check_not_rolled_back(&status.migrations)?;
                 }
-                Err(error)
-                    if error.exit == Exit::Unreachable && last_response.elapsed() < UNREACHABLE_TIMEOUT =>
-                {
-                    progress.show_error(&error.message);
+                check_not_replaced(&status.migrations)?;
+                if status.is_complete() || settling.observe(status, local_time()) {
+                    return Ok(());
                 }
-                Err(error) => return Err(error),
+                // A group that was created meanwhile has joined the migration.
+                let draining = status.drain_waits().filter(|(_, wait)| wait.coordinated);
+                groups.extend(draining.map(|(_, wait)| wait.consumer_group.clone()));
+                found = problems::fetch_for_resize(self.client, &self.stream).await;
+                progress.show(status, &found);
             }
             let remaining = self.timeout.unwrap_or(Duration::MAX).saturating_sub(started.elapsed());
             if remaining.is_zero() {

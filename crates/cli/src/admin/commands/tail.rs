@@ -12,7 +12,6 @@ use std::time::Duration;
 
 use clap::Args;
 use rsc_client::message_id;
-use rsc_process::log_writer;
 use rsc_protocol::controls::Position;
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::monitoring::{EntryId, FieldText, Message, MessagesResponse, OffsetsResponse, SortOrder};
@@ -22,10 +21,11 @@ use serde::de::IgnoredAny;
 use serde_json::json;
 
 use super::key_search::KeySearch;
+use super::outage::OutageTolerance;
 use super::selection::parse_base64_key;
 use crate::admin::api::client::{Client, monitoring_path};
 use crate::admin::args::CommonArguments;
-use crate::admin::error::{CommandResult, Exit};
+use crate::admin::error::CommandResult;
 use crate::admin::output::format::{escaped, wire_name};
 use crate::admin::output::screen::Screen;
 use crate::admin::times::parse_position;
@@ -94,22 +94,16 @@ pub(crate) async fn tail(client: &Client, screen: &Screen, arguments: &TailArgum
     if !arguments.follow {
         return Ok(());
     }
-    let mut is_failing = false;
+    let mut tolerance = OutageTolerance::unlimited();
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let Err(error) = tail.poll(None).await else {
-            is_failing = false;
+        let poll = tail.poll(None).await;
+        let is_group_gone = poll.as_ref().is_err_and(|error| error.code == Some(ErrorCode::GroupNotFound));
+        if is_group_gone && arguments.group.is_none() {
+            tail.any_group = None;
             continue;
-        };
-        let needs_other_group = error.code == Some(ErrorCode::GroupNotFound) && arguments.group.is_none();
-        if error.exit != Exit::Unreachable && !needs_other_group {
-            return Err(error);
         }
-        tail.any_group = None;
-        if !is_failing {
-            log_writer::print_line(&escaped(&format!("warning: {error}; retrying")));
-        }
-        is_failing = true;
+        tolerance.accept(poll)?;
     }
 }
 
