@@ -3,7 +3,7 @@
 import { h, badge, isolated, table } from "./dom.js";
 import { get, monitoringPath } from "./api.js";
 import { count, plural, shards, time } from "./format.js";
-import { idMillis } from "./model.js";
+import { compareIds, idMillis } from "./model.js";
 import { errorText, fieldsOnRequest, preview } from "./payloads.js";
 import { groupUrl, keyParameters, queryOf } from "./urls.js";
 
@@ -13,6 +13,8 @@ const STATES = {
   ACKNOWLEDGED: ["acknowledged", "good"],
   DEAD_LETTERED: ["dead-lettered", "bad"],
 };
+/** The most messages that one request for their states returns. */
+const UPDATE_PAGE = 200;
 const COLUMNS = [
   { name: "Time", class: "narrow" },
   { name: "Message", class: "narrow" },
@@ -86,7 +88,31 @@ export class KeySearch {
       0,
       limit,
     );
-    if (JSON.stringify(merged) !== JSON.stringify(this.shown)) this.shown = merged;
+    this.replaceShown(merged);
+  }
+
+  /** Reads the unfinished messages again, and returns them. Those that are gone are no longer shown. */
+  async updateUnfinished(signal) {
+    const unfinished = this.shown.filter(isUnfinished);
+    if (!unfinished.length) return [];
+    const ids = unfinished.map((message) => message.id).sort(compareIds);
+    const current = new Map(unfinished.map((message) => [placeOf(message), null]));
+    let cursor;
+    do {
+      const page = await this.step({ from: ids[0], to: ids.at(-1), cursor }, UPDATE_PAGE, signal);
+      for (const message of page.messages) {
+        if (current.has(placeOf(message))) current.set(placeOf(message), message);
+      }
+      cursor = page.next;
+    } while (cursor);
+    const update = (message) => (current.has(placeOf(message)) ? current.get(placeOf(message)) : message);
+    this.replaceShown(this.shown.map(update).filter(Boolean));
+    return [...current.values()].filter(Boolean);
+  }
+
+  /** Keeps the same array if nothing has changed, so that it is not rendered again. */
+  replaceShown(messages) {
+    if (JSON.stringify(messages) !== JSON.stringify(this.shown)) this.shown = messages;
   }
 
   describe() {

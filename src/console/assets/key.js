@@ -101,7 +101,7 @@ class KeyView {
     ];
   }
 
-  /** Reads everything again. Only the status follows changes by itself, because the lists are searches. */
+  /** Reads everything again. The lists are searches, so a refresh adds no new messages to them. */
   load() {
     this.refresh();
     this.messages.open(keyParameters(this.key));
@@ -124,6 +124,7 @@ class KeyView {
       const renderKey = JSON.stringify(status);
       if (renderKey !== this.renderKey) replace(this.status, describeStatus(status));
       this.renderKey = renderKey;
+      this.updateLists(status);
       await this.showFirstMessage(status);
       const hasSkipEnded = this.isSkippingBacklog && !status.isSkippingBacklog;
       this.isSkippingBacklog = status.isSkippingBacklog;
@@ -133,6 +134,25 @@ class KeyView {
       replace(this.status, h("p", { class: "muted" }, `Not available: ${error.message}`));
     }
     this.isRefreshing = false;
+  }
+
+  /** Makes the listed messages agree with `status`. Never rejects. */
+  async updateLists({ state, attempts, shards: [first] }) {
+    const progress = JSON.stringify([state, attempts, first?.id]);
+    // The messages of a key that is not stuck finish without a change of its status.
+    const isCurrent = progress === this.listedProgress && state !== "OK";
+    if (isCurrent || this.isUpdatingLists || this.messages.running) return;
+    this.isUpdatingLists = true;
+    try {
+      const updated = await this.messages.search.updateUnfinished(this.abort.signal);
+      this.messages.show();
+      if (updated.some((message) => message.state === "DEAD_LETTERED"))
+        this.deadLetters.open(keyParameters(this.key));
+      this.listedProgress = progress;
+    } catch {
+      // The next refresh tries again.
+    }
+    this.isUpdatingLists = false;
   }
 
   /** Shows the message that the key's other messages wait for. The list below starts with the newest. */

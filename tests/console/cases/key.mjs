@@ -65,4 +65,16 @@ export default async function ({ page, url, ask, until }) {
   await dialog.getByRole("button", { name: "Show plan" }).click();
   assert.equal((await request).postDataJSON().cancel, true);
   await shows("dialog .plan", /would be dead-lettered/);
+  await page.keyboard.press("Escape");
+
+  // The owner repairs another key.
+  await ask("XADD orders:0 9999999999999-0 rsc-key c");
+  await ask("XREADGROUP GROUP billing worker STREAMS orders:0 >");
+  const failing = { id: "9999999999999-0", state: "FAILING", key: "c", attempts: 3, waiting: 1, error: "down" };
+  await ask(`list ${JSON.stringify(failing)}`);
+  await page.goto(`${url}/console#/group/orders/billing/key?key=c`);
+  await shows(".key-messages", /pending\s+failing, \d attempt/i);
+  await ask(`XACK orders:0 billing ${failing.id}`);
+  await shows(".key-status", /State\s+ok/i);
+  await shows(".key-messages", /acknowledged/i);
 }
