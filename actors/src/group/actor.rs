@@ -15,9 +15,9 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
-use super::scheduler::Scheduler;
 use super::state::ActorState;
 use super::task::Task;
+use super::timers::Timers;
 use super::txn::{self, TxnOutcome, TxnReport};
 use crate::error::{Absence, CoordinatorError, TxnError};
 use crate::group::shared::Shared;
@@ -40,8 +40,8 @@ pub(crate) struct GroupActor {
     phase: Phase,
     /// Requests from a batch that made the engine panic. Each is retried in its own transaction.
     isolated: VecDeque<Envelope>,
-    scheduler: Scheduler,
-    /// The actix timer for the scheduler's next wake-up.
+    timers: Timers,
+    /// The actix timer for the next wake-up of `timers`.
     wakeup: Option<(Instant, SpawnHandle)>,
     peer_poll: Option<SpawnHandle>,
     task: Option<RunningTask>,
@@ -88,7 +88,7 @@ impl GroupActor {
                 handle,
                 phase: Phase::Idle(state),
                 isolated: VecDeque::new(),
-                scheduler: Scheduler::default(),
+                timers: Timers::default(),
                 wakeup: None,
                 peer_poll: None,
                 task: None,
@@ -111,7 +111,7 @@ impl GroupActor {
             return self.close(&mut state, CloseReason::Terminating, ctx);
         }
         if tick_requested {
-            self.scheduler.force_tick(Instant::now(), &self.shared.storage.settings);
+            self.timers.force_tick(Instant::now(), &self.shared.storage.settings);
         }
         match self.next_work(&mut state) {
             Some(work) => self.start_txn(state, work, ctx),
@@ -125,14 +125,14 @@ impl GroupActor {
         if let Some(envelope) = self.isolated.pop_front() {
             return Some(Work::Single(envelope));
         }
-        self.scheduler.next_work(state, &self.handle.inbox)
+        self.timers.next_work(state, &self.handle.inbox)
     }
 
     fn start_txn(&mut self, mut state: Box<ActorState>, work: Work, ctx: &mut Context<Self>) {
         if let Some(hooks) = &self.shared.hooks {
             hooks.before_txn(&work.commands());
         }
-        self.scheduler.on_txn_started(&mut state, &self.handle.status, Instant::now());
+        self.timers.on_txn_started(&mut state, &self.handle.status, Instant::now());
         let shared = Arc::clone(&self.shared);
         let group = self.group.clone();
         let handle = self.handle.clone();
@@ -151,7 +151,7 @@ impl GroupActor {
         let TxnReport { outcome, replies, stats } = report;
         let now = Instant::now();
         self.publish_health(&outcome);
-        self.scheduler.on_txn_finished(&state, &stats, &self.handle.status, now);
+        self.timers.on_txn_finished(&state, &stats, &self.handle.status, now);
         self.watch_stream(&state);
         if matches!(outcome, TxnOutcome::Deleted) {
             // Close before replying: the caller may recreate the group, which needs a new actor.
@@ -175,7 +175,7 @@ impl GroupActor {
             TxnOutcome::Failed(error) => Some(error),
         };
         self.update_task(&state, ctx);
-        self.scheduler.reset_timers(&mut state, error.as_ref(), &self.shared.storage.settings, now);
+        self.timers.reset_timers(&mut state, error.as_ref(), &self.shared.storage.settings, now);
         self.phase = Phase::Idle(state);
         self.schedule_peer_poll(ctx);
         self.advance(ctx);
@@ -221,9 +221,9 @@ impl GroupActor {
         }
     }
 
-    /// Replaces the actix timer if the scheduler's next wake-up has changed.
+    /// Replaces the actix timer if the next wake-up of the [`Timers`] has changed.
     fn set_wakeup(&mut self, ctx: &mut Context<Self>) {
-        let next = self.scheduler.next_wakeup();
+        let next = self.timers.next_wakeup();
         if next == self.wakeup.map(|(at, _)| at) {
             return;
         }
@@ -237,7 +237,7 @@ impl GroupActor {
     fn on_wakeup(&mut self, ctx: &mut Context<Self>) {
         self.wakeup = None;
         let state = if let Phase::Idle(state) = &mut self.phase { Some(&mut **state) } else { None };
-        self.scheduler.on_wakeup(state, &self.shared.storage.settings, Instant::now());
+        self.timers.on_wakeup(state, &self.shared.storage.settings, Instant::now());
         self.set_wakeup(ctx);
         self.advance(ctx);
     }
@@ -277,7 +277,7 @@ impl GroupActor {
             if let (Ok(Some(stored)), Phase::Idle(state)) = (result, &actor.phase)
                 && state.cache.version().is_some_and(|cached| cached.revision != stored.revision)
             {
-                actor.scheduler.recheck_long_polls();
+                actor.timers.recheck_long_polls();
                 actor.advance(ctx);
             } else {
                 actor.schedule_peer_poll(ctx);
@@ -339,7 +339,7 @@ impl Actor for GroupActor {
         if self.handle.generation > 0 {
             // The crashed actor's timers are lost. The delay limits the rate of repeated crashes.
             let settings = &self.shared.storage.settings;
-            self.scheduler.force_tick(Instant::now() + settings.tick_interval, settings);
+            self.timers.force_tick(Instant::now() + settings.tick_interval, settings);
         }
         self.advance(ctx);
     }

@@ -1,6 +1,6 @@
 //! A group actor that its caller polls by hand, for the simulation.
 //!
-//! It runs the same scheduler and transactions as the actix actor, without a runtime. It does not
+//! It runs the same timers and transactions as the actix actor, without a runtime. It does not
 //! delete or provision groups, poll peers for long polls, or isolate requests after a panic.
 
 use std::rc::Rc;
@@ -16,8 +16,8 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::env::Env;
-use super::scheduler::Scheduler;
 use super::state::ActorState;
+use super::timers::Timers;
 use super::txn::{self, TxnOutcome, TxnReport};
 use crate::config::CoordinatorSettings;
 use crate::error::CoordinatorError;
@@ -34,7 +34,7 @@ pub use crate::handle::message::Response;
 /// A group actor whose clock and store are both provided by `H`.
 pub struct ManualActor<H> {
     simulated: Rc<Simulated<H>>,
-    scheduler: Scheduler,
+    timers: Timers,
     /// `None` while a transaction owns the state.
     state: Option<Box<ActorState>>,
     txn: Option<LocalBoxFuture<'static, (Box<ActorState>, TxnReport)>>,
@@ -58,7 +58,7 @@ impl<H: Host + MetadataStore + GroupIndex> ManualActor<H> {
         let replication = ReplicationTracker::default();
         let write_errors = WriteErrorTracker::default();
         let simulated = Rc::new(Simulated { host, settings, group, handle, replication, write_errors });
-        Self { simulated, scheduler: Scheduler::default(), state, txn: None }
+        Self { simulated, timers: Timers::default(), state, txn: None }
     }
 
     /// Returns the host.
@@ -96,7 +96,7 @@ impl<H: Host + MetadataStore + GroupIndex> ManualActor<H> {
 
     /// Returns when [`Self::start_txn`] must be called even if nothing else happens.
     pub fn next_wakeup(&self) -> Option<Instant> {
-        self.scheduler.next_wakeup()
+        self.timers.next_wakeup()
     }
 
     /// Fires due timers, then starts a transaction if the actor is idle and has work.
@@ -106,15 +106,15 @@ impl<H: Host + MetadataStore + GroupIndex> ManualActor<H> {
         let Simulated { host, settings, handle, .. } = &*self.simulated;
         let now = host.now();
         if self.state.is_some() && handle.inbox.take_tick_request() {
-            self.scheduler.force_tick(now, settings);
+            self.timers.force_tick(now, settings);
         }
-        self.scheduler.on_wakeup(self.state.as_deref_mut(), settings, now);
+        self.timers.on_wakeup(self.state.as_deref_mut(), settings, now);
         let Some(mut state) = self.state.take() else { return false };
-        let Some(Work::Batch(requests)) = self.scheduler.next_work(&mut state, &handle.inbox) else {
+        let Some(Work::Batch(requests)) = self.timers.next_work(&mut state, &handle.inbox) else {
             self.state = Some(state);
             return false;
         };
-        self.scheduler.on_txn_started(&mut state, &handle.status, now);
+        self.timers.on_txn_started(&mut state, &handle.status, now);
         let simulated = Rc::clone(&self.simulated);
         self.txn = Some(Box::pin(async move {
             let Simulated { host, settings, group, handle, replication, write_errors } = &*simulated;
@@ -132,12 +132,12 @@ impl<H: Host + MetadataStore + GroupIndex> ManualActor<H> {
             return false;
         };
         let Simulated { host, settings, handle, .. } = &*self.simulated;
-        self.scheduler.on_txn_finished(&state, &stats, &handle.status, host.now());
+        self.timers.on_txn_finished(&state, &stats, &handle.status, host.now());
         for (envelope, reply) in replies {
             envelope.respond(reply);
         }
         let error = if let TxnOutcome::Failed(error) = &outcome { Some(error) } else { None };
-        self.scheduler.reset_timers(&mut state, error, settings, host.now());
+        self.timers.reset_timers(&mut state, error, settings, host.now());
         self.state = Some(state);
         self.txn = None;
         true

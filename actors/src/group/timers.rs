@@ -18,7 +18,7 @@ const TICK_SLACK: Duration = Duration::from_millis(5);
 
 /// An actor's timers. The actor calls [`Self::on_wakeup`] at [`Self::next_wakeup`].
 #[derive(Default)]
-pub(super) struct Scheduler {
+pub(super) struct Timers {
     tick: Timer,
     tick_reason: TickReason,
     last_tick: Option<Instant>,
@@ -40,7 +40,7 @@ enum TickReason {
     Forced,
 }
 
-impl Scheduler {
+impl Timers {
     /// Picks the next work. Internal work comes first so that a busy inbox cannot starve it.
     pub(super) fn next_work(&self, state: &mut ActorState, inbox: &Inbox) -> Option<Work> {
         if let Some(warnings) = state.anomalies.take_due() {
