@@ -7,9 +7,9 @@ use serde::Deserialize;
 
 use super::RedisContext;
 
-/// The state of a metadata key.
+/// What [`lookup`] has found at a metadata key.
 #[derive(Debug)]
-pub(super) enum KeyState {
+pub(super) enum MetadataLookup {
     Valid(Box<StoredGroup>),
     /// A hash that fails to load.
     Unreadable {
@@ -50,21 +50,21 @@ impl StoredGroup {
 ///
 /// # Errors
 /// Fails if Redis is unavailable or rejects the read.
-pub(super) async fn lookup(redis: &RedisContext, key: &str) -> Result<KeyState, StoreError> {
+pub(super) async fn lookup(redis: &RedisContext, key: &str) -> Result<MetadataLookup, StoreError> {
     // Names may contain `:`, so several groups can map to this key. Any of them can read it.
     let candidates = redis.keys.candidate_groups(key);
-    let Some(first) = candidates.first() else { return Ok(KeyState::InvalidKey) };
+    let Some(first) = candidates.first() else { return Ok(MetadataLookup::InvalidKey) };
     Ok(match redis.store.read(first).await? {
         ReadResult::Metadata { now, fields, has_ttl, .. } => {
             load_metadata(redis, &candidates, fields, has_ttl, now)
         }
-        ReadResult::WrongType { found, .. } => KeyState::WrongType { found },
+        ReadResult::WrongType { found, .. } => MetadataLookup::WrongType { found },
         ReadResult::Missing { tombstone, .. } => {
             let deleted = tombstone.and_then(|tombstone| {
                 let group = candidates.iter().find(|group| tombstone.belongs_to(group))?.clone();
                 Some((group, tombstone))
             });
-            KeyState::Missing { deleted }
+            MetadataLookup::Missing { deleted }
         }
     })
 }
@@ -75,13 +75,13 @@ fn load_metadata(
     fields: RawFields,
     has_ttl: bool,
     now: Timestamp,
-) -> KeyState {
+) -> MetadataLookup {
     let owner =
         declared_group(&fields).and_then(|names| candidates.iter().find(|pair| **pair == names).cloned());
-    let Some(group) = owner.as_ref().or(candidates.first()) else { return KeyState::InvalidKey };
+    let Some(group) = owner.as_ref().or(candidates.first()) else { return MetadataLookup::InvalidKey };
     match rsc_group_core::load(group, &fields, &redis.timing) {
-        Ok(loaded) => KeyState::Valid(Box::new(StoredGroup { loaded, fields, has_ttl, now })),
-        Err(error) => KeyState::Unreadable { owner, error, fields, now },
+        Ok(loaded) => MetadataLookup::Valid(Box::new(StoredGroup { loaded, fields, has_ttl, now })),
+        Err(error) => MetadataLookup::Unreadable { owner, error, fields, now },
     }
 }
 

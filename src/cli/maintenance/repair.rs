@@ -12,7 +12,7 @@ use serde::Serialize;
 use serde_json::json;
 
 use super::RedisContext;
-use super::lookup::{KeyState, lookup};
+use super::lookup::{MetadataLookup, lookup};
 use super::scan::{ScanOptions, scan_group_keys};
 use crate::cli::args::StoreArguments;
 use crate::config::{LoadedConfig, one_line};
@@ -154,18 +154,20 @@ async fn repair_unindexed(
     key: &str,
 ) -> Result<Option<RepairStep>, StoreError> {
     let (action, reason) = match lookup(redis, key).await? {
-        KeyState::Valid(stored) => (Action::Add, format!("metadata of group {}", stored.group())),
+        MetadataLookup::Valid(stored) => (Action::Add, format!("metadata of group {}", stored.group())),
         // A corrupt group still exists, so it belongs in the index.
-        KeyState::Unreadable { owner: Some(owner), error, .. } => {
+        MetadataLookup::Unreadable { owner: Some(owner), error, .. } => {
             (Action::Add, format!("corrupt metadata of group {owner}: {error}"))
         }
-        KeyState::Unreadable { owner: None, error, .. } => {
+        MetadataLookup::Unreadable { owner: None, error, .. } => {
             (Action::LeaveOut, format!("the metadata does not name a group that matches this key: {error}"))
         }
-        KeyState::WrongType { found } => (Action::LeaveOut, format!("holds a {found}, not group metadata")),
-        KeyState::InvalidKey => (Action::LeaveOut, "not a valid metadata key".to_owned()),
+        MetadataLookup::WrongType { found } => {
+            (Action::LeaveOut, format!("holds a {found}, not group metadata"))
+        }
+        MetadataLookup::InvalidKey => (Action::LeaveOut, "not a valid metadata key".to_owned()),
         // Deleted since the scan.
-        KeyState::Missing { .. } => return Ok(None),
+        MetadataLookup::Missing { .. } => return Ok(None),
     };
     if action == Action::Add && !arguments.dry_run {
         update_index(redis, "SADD", key).await?;
@@ -181,11 +183,13 @@ async fn repair_entry(
 ) -> Result<Option<RepairStep>, StoreError> {
     let missing = if arguments.remove_missing { Action::Remove } else { Action::Keep };
     let (action, reason) = match lookup(redis, key).await? {
-        KeyState::Valid(_) | KeyState::Unreadable { .. } | KeyState::WrongType { .. } => return Ok(None),
-        KeyState::Missing { deleted: Some((group, tombstone)) } => {
+        MetadataLookup::Valid(_) | MetadataLookup::Unreadable { .. } | MetadataLookup::WrongType { .. } => {
+            return Ok(None);
+        }
+        MetadataLookup::Missing { deleted: Some((group, tombstone)) } => {
             (Action::Remove, format!("group {group} was deleted at {}", tombstone.deleted_at))
         }
-        KeyState::Missing { deleted: None } => {
+        MetadataLookup::Missing { deleted: None } => {
             let hint = if missing == Action::Keep {
                 ": restore or delete the group, or drop the entry with --remove-missing"
             } else {
@@ -198,15 +202,15 @@ async fn repair_entry(
                 ),
             )
         }
-        KeyState::InvalidKey if missing == Action::Keep => {
+        MetadataLookup::InvalidKey if missing == Action::Keep => {
             (missing, "not a valid metadata key: drop the entry with --remove-missing".to_owned())
         }
-        KeyState::InvalidKey => (missing, "not a valid metadata key".to_owned()),
+        MetadataLookup::InvalidKey => (missing, "not a valid metadata key".to_owned()),
     };
     if action == Action::Remove && !arguments.dry_run {
         update_index(redis, "SREM", key).await?;
         // If the group was just recreated, this removed its new entry. Add it back.
-        if matches!(lookup(redis, key).await?, KeyState::Valid(_)) {
+        if matches!(lookup(redis, key).await?, MetadataLookup::Valid(_)) {
             update_index(redis, "SADD", key).await?;
             return Ok(None);
         }

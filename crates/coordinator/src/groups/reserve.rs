@@ -101,7 +101,9 @@ pub(crate) async fn preview(
     others: &[Group],
 ) -> Result<Group> {
     let metadata_token = new_metadata_token();
-    let KeyState::Free { now, tombstone } = inspect_key(&admin.catalog, group, &metadata_token).await? else {
+    let NameAvailability::Free { now, tombstone } =
+        inspect_key(&admin.catalog, group, &metadata_token).await?
+    else {
         return Err(CoordinatorError::already_exists(group));
     };
     Ok(template.build(&admin.storage, group, now, &metadata_token, tombstone.as_ref(), others).group)
@@ -127,9 +129,9 @@ async fn try_reserve(
         // Use a new token per attempt, so a delayed attempt cannot be mistaken for a later one.
         let token = MutexToken::generate(&admin.storage.settings.instance_id);
         let (now, tombstone) = match inspect_key(&admin.catalog, group, &metadata_token).await? {
-            KeyState::Free { now, tombstone } => (now, tombstone),
+            NameAvailability::Free { now, tombstone } => (now, tombstone),
             // An unconfirmed attempt succeeded. It is usable only if it still holds the mutex.
-            KeyState::Ours { now, loaded } => {
+            NameAvailability::Ours { now, loaded } => {
                 unconfirmed.one_succeeded = true;
                 let Some(token) = renew_held_token(&admin.storage, group, &unconfirmed.tokens).await else {
                     return Err(CoordinatorError::busy(group));
@@ -194,8 +196,8 @@ fn store_error(group: &GroupKey, error: &StoreError) -> CoordinatorError {
     CoordinatorError::store_logged(error, "create a group", &group.hash_tag())
 }
 
-/// The state of the metadata key of a group being created.
-enum KeyState {
+/// Whether a group can be created under its name, according to its metadata key.
+enum NameAvailability {
     Free {
         now: Timestamp,
         tombstone: Option<Tombstone>,
@@ -207,7 +209,7 @@ enum KeyState {
     },
 }
 
-async fn inspect_key(catalog: &Catalog, group: &GroupKey, own_token: &str) -> Result<KeyState> {
+async fn inspect_key(catalog: &Catalog, group: &GroupKey, own_token: &str) -> Result<NameAvailability> {
     match catalog.storage.store.read(group).await.map_err(|error| store_error(group, &error))? {
         ReadResult::Missing { now, tombstone } => {
             let was_deleted = tombstone.as_ref().is_some_and(|tombstone| tombstone.belongs_to(group));
@@ -216,7 +218,7 @@ async fn inspect_key(catalog: &Catalog, group: &GroupKey, own_token: &str) -> Re
             {
                 return Err(CoordinatorError::missing(group));
             }
-            Ok(KeyState::Free { now, tombstone })
+            Ok(NameAvailability::Free { now, tombstone })
         }
         ReadResult::WrongType { found, .. } => {
             Err(CoordinatorError::corrupt(group, Corruption::WrongType(found)))
@@ -226,7 +228,7 @@ async fn inspect_key(catalog: &Catalog, group: &GroupKey, own_token: &str) -> Re
                 Ok(loaded)
                     if loaded.group.metadata_token == own_token && loaded.group.provisioning_pending =>
                 {
-                    Ok(KeyState::Ours { now, loaded: Box::new(loaded) })
+                    Ok(NameAvailability::Ours { now, loaded: Box::new(loaded) })
                 }
                 Ok(_) => Err(CoordinatorError::already_exists(group)),
                 Err(LoadError::Collision { stream_prefix, consumer_group }) => {

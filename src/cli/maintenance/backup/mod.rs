@@ -15,7 +15,7 @@ use rsc_protocol::{GroupKey, pluralize};
 use rsc_store::{GroupHistory, GroupIndex, HealthCheck, StoreError, StreamMetadata};
 
 use super::backup_file::{HistoryLine, SavedGroup, Writer};
-use super::lookup::{KeyState, lookup};
+use super::lookup::{MetadataLookup, lookup};
 use super::scan::{ScanOptions, scan_group_keys};
 use super::{GroupFilter, RedisContext};
 use crate::cli::args::StoreArguments;
@@ -189,7 +189,8 @@ async fn write_to<W: Write>(
     if arguments.tombstones {
         for key in scanned.iter().filter_map(|key| key.strip_suffix("}:tombstone")) {
             let metadata = format!("{key}}}:metadata");
-            if let KeyState::Missing { deleted: Some((group, tombstone)) } = lookup(redis, &metadata).await?
+            if let MetadataLookup::Missing { deleted: Some((group, tombstone)) } =
+                lookup(redis, &metadata).await?
                 && arguments.filter.matches(&group)
             {
                 writer.tombstone(tombstone)?;
@@ -216,20 +217,20 @@ async fn read_group(
         arguments.filter.is_empty() || pairs.iter().any(|pair| arguments.filter.matches(pair))
     };
     let mut saved = match lookup(redis, key).await? {
-        KeyState::Valid(stored) => {
+        MetadataLookup::Valid(stored) => {
             let group = stored.group().clone();
             if !arguments.filter.matches(&group) {
                 return Ok(None);
             }
             SavedGroup::new(group.stream_prefix(), group.consumer_group(), stored.now, stored.fields)
         }
-        KeyState::Unreadable { error: error @ rsc_group_core::LoadError::Oversized { .. }, .. } => {
+        MetadataLookup::Unreadable { error: error @ rsc_group_core::LoadError::Oversized { .. }, .. } => {
             if may_match() {
                 warnings.push(Warning::incomplete(format!("skipped {key}: {error}")));
             }
             return Ok(None);
         }
-        KeyState::Unreadable { owner, error, fields, now } => {
+        MetadataLookup::Unreadable { owner, error, fields, now } => {
             let group = owner.or_else(|| redis.keys.candidate_groups(key).into_iter().next());
             let Some(group) = group.filter(|_| may_match()) else { return Ok(None) };
             let text = format!("{key} was saved, but cannot be restored: {error}");
@@ -238,7 +239,7 @@ async fn read_group(
             saved.unusable = Some(error.to_string());
             saved
         }
-        KeyState::WrongType { found } => {
+        MetadataLookup::WrongType { found } => {
             if may_match() {
                 warnings.push(Warning::incomplete(format!(
                     "skipped {key}: it holds a {found}, not group metadata"
@@ -247,8 +248,8 @@ async fn read_group(
             return Ok(None);
         }
         // Deleted after the scan.
-        KeyState::Missing { .. } if !is_indexed => return Ok(None),
-        KeyState::Missing { deleted: None } => {
+        MetadataLookup::Missing { .. } if !is_indexed => return Ok(None),
+        MetadataLookup::Missing { deleted: None } => {
             if may_match() {
                 let text =
                     format!("skipped {key}: it is indexed but does not exist (GROUP_METADATA_MISSING)");
@@ -256,8 +257,8 @@ async fn read_group(
             }
             return Ok(None);
         }
-        KeyState::Missing { deleted: Some(_) } => return Ok(None),
-        KeyState::InvalidKey => {
+        MetadataLookup::Missing { deleted: Some(_) } => return Ok(None),
+        MetadataLookup::InvalidKey => {
             if arguments.filter.is_empty() {
                 let place = if is_indexed { "index entry" } else { "key" };
                 warnings.push(Warning::notice(format!("skipped {place} {key}: not a valid metadata key")));

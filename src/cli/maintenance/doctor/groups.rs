@@ -13,7 +13,7 @@ use super::auxiliary_keys;
 use super::format::count;
 use super::query::{FailureBudget, key_type, ttl_ms};
 use super::report::Report;
-use crate::cli::maintenance::lookup::{KeyState, StoredGroup, lookup};
+use crate::cli::maintenance::lookup::{MetadataLookup, StoredGroup, lookup};
 use crate::cli::maintenance::scan::{ScanOptions, scan_group_keys_partial};
 use crate::cli::maintenance::{RedisContext, abbreviate_list};
 
@@ -98,14 +98,16 @@ pub(super) async fn check(
     for key in metadata.union(&indexed.unwrap_or_default()) {
         let Some(state) = reader.read(key).await else { continue };
         match state {
-            KeyState::Valid(stored) => {
+            MetadataLookup::Valid(stored) => {
                 check_metadata(redis, key, &stored, keys.as_ref(), report).await;
                 groups.push(stored.loaded.group);
             }
-            KeyState::Unreadable { error, .. } => report_corrupt(redis, key, error.into(), report),
-            KeyState::WrongType { found } => report_corrupt(redis, key, Corruption::WrongType(found), report),
+            MetadataLookup::Unreadable { error, .. } => report_corrupt(redis, key, error.into(), report),
+            MetadataLookup::WrongType { found } => {
+                report_corrupt(redis, key, Corruption::WrongType(found), report)
+            }
             // Reported by `compare_index`.
-            KeyState::Missing { .. } | KeyState::InvalidKey => {}
+            MetadataLookup::Missing { .. } | MetadataLookup::InvalidKey => {}
         }
     }
     reader.report_to(report);
@@ -138,7 +140,7 @@ struct KeyReader<'r> {
 }
 
 impl KeyReader<'_> {
-    async fn read(&mut self, key: &str) -> Option<KeyState> {
+    async fn read(&mut self, key: &str) -> Option<MetadataLookup> {
         if self.failed.contains_key(key) {
             return None;
         }
@@ -204,7 +206,7 @@ async fn compare_index(
     let unindexed: Vec<&String> = metadata.difference(indexed).collect();
     let mut suspect = Vec::new();
     for key in indexed {
-        if let Some(KeyState::Missing { .. } | KeyState::InvalidKey) = reader.read(key).await {
+        if let Some(MetadataLookup::Missing { .. } | MetadataLookup::InvalidKey) = reader.read(key).await {
             suspect.push(key);
         }
     }
@@ -220,13 +222,13 @@ async fn compare_index(
     for key in unindexed.into_iter().filter(|key| !now_indexed.contains(*key)) {
         let Some(state) = reader.read(key).await else { continue };
         match state {
-            KeyState::Valid(stored) => {
+            MetadataLookup::Valid(stored) => {
                 let group = stored.group().clone();
                 let message =
                     format!("group {group} is not in the index and will not be discovered after a restart");
                 report.warning("index.unindexed", key, message, "rsc repair index");
             }
-            KeyState::Unreadable { owner: Some(_), .. } => report.warning(
+            MetadataLookup::Unreadable { owner: Some(_), .. } => report.warning(
                 "index.unindexed",
                 key,
                 "the group is not in the index and will not be discovered after a restart",
@@ -242,28 +244,28 @@ async fn compare_index(
     }
 }
 
-fn report_stale_entry(redis: &RedisContext, key: &str, state: KeyState, report: &mut Report) {
+fn report_stale_entry(redis: &RedisContext, key: &str, state: MetadataLookup, report: &mut Report) {
     match state {
-        KeyState::Missing { deleted: Some((group, tombstone)) } => {
+        MetadataLookup::Missing { deleted: Some((group, tombstone)) } => {
             let at = tombstone.deleted_at;
             let message = format!(
                 "is indexed, but group {group} was deleted at {at}: a running coordinator removes the entry"
             );
             report.info("index.deleted", key, message);
         }
-        KeyState::Missing { deleted: None } => {
+        MetadataLookup::Missing { deleted: None } => {
             let Some(group) = redis.keys.candidate_groups(key).pop() else { return };
             let problem = unavailable(&CoordinatorError::missing(&group));
             let hint = "rsc restore a backup, or delete and recreate the group";
             report.problem_with_hint("index.missing", key, &problem, Some(hint.to_owned()));
         }
-        KeyState::InvalidKey => report.warning(
+        MetadataLookup::InvalidKey => report.warning(
             "index.foreign",
             key,
             "is indexed but is not a valid metadata key",
             "rsc repair index --remove-missing",
         ),
-        KeyState::Valid(_) | KeyState::Unreadable { .. } | KeyState::WrongType { .. } => {}
+        MetadataLookup::Valid(_) | MetadataLookup::Unreadable { .. } | MetadataLookup::WrongType { .. } => {}
     }
 }
 
