@@ -44,7 +44,7 @@
 //!
 //! | Module | Responsibility |
 //! | --- | --- |
-//! | **`supervisor`** | Starting and restarting group actors, and routing requests to them |
+//! | **`supervisor`** | Discovery, restarts and terminating mode, and routing requests to group actors |
 //! | **`group`** | The group actor and its transactions |
 //! | `storage` | Store operations of several steps, such as provisioning and seeks |
 //! | `handle` | The messages, inbox and status of an actor, and the registry |

@@ -23,6 +23,7 @@ use rsc_process::{log_writer, logging, open_files, panic};
 use rsc_store::StoreError;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::task::JoinHandle;
+use tokio::time::error::Elapsed;
 
 use self::deployment::Claim;
 use self::listener::{Listener, listen};
@@ -67,8 +68,7 @@ async fn serve(config: Config, sources: &Sources, metrics: PrometheusHandle) -> 
         signal = stop.next() => signal,
         ended = &mut running.serving => bail!("the HTTP server stopped unexpectedly: {ended:?}"),
     };
-    running.coordinator.begin_termination();
-    tracing::info!(signal, "terminating");
+    tracing::info!(signal, "received stop signal");
     rt::spawn(exit_on_second_signal(stop));
     let complete = running.stop(&config.server).await;
     Ok(if complete { ExitCode::SUCCESS } else { ExitCode::FAILURE })
@@ -171,23 +171,16 @@ impl RunningServer {
         Ok(running)
     }
 
-    /// Serves reads for the drain delay, then waits for requests and group actors to finish.
+    /// Terminates the coordinator, and waits for requests and group actors to finish.
     ///
-    /// The coordinator must already be terminating. Returns `false` if the shutdown timeout
-    /// expired.
+    /// Returns `false` if the shutdown timeout expired.
     pub(crate) async fn stop(self, config: &ServerConfig) -> bool {
         let started = Instant::now();
-        let deadline = started + config.shutdown_timeout;
-        tokio::time::sleep(config.shutdown_drain_delay).await;
-        let reserved = RESERVED_FOR_GROUPS.min(config.shutdown_timeout / 4);
-        let for_requests = deadline.saturating_duration_since(Instant::now()).saturating_sub(reserved);
-        // Stop accepting, close idle connections and wait for active ones.
-        let requests = tokio::time::timeout(for_requests, self.server.stop(true)).await;
+        let (groups, requests) =
+            tokio::join!(self.coordinator.terminate(config.shutdown_timeout), self.finish_requests(config));
         if requests.is_err() {
             tracing::warn!("shutdown timeout expired; aborting requests");
         }
-        let for_groups = deadline.saturating_duration_since(Instant::now());
-        let groups = self.coordinator.stopped(for_groups).await;
         if let Err(remaining) = groups {
             tracing::warn!(remaining, "shutdown timeout expired; aborting group actors");
         }
@@ -196,6 +189,20 @@ impl RunningServer {
         let took_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
         tracing::info!(took_ms, complete, "stopped");
         complete
+    }
+
+    /// Serves reads for the drain delay, then stops the HTTP server.
+    async fn finish_requests(&self, config: &ServerConfig) -> Result<(), Elapsed> {
+        let reserved = RESERVED_FOR_GROUPS.min(config.shutdown_timeout / 4);
+        let deadline = tokio::time::Instant::now() + (config.shutdown_timeout - reserved);
+        tokio::time::sleep(config.shutdown_drain_delay).await;
+        let stopped = async {
+            // A connection that closes before terminating mode would execute its will.
+            self.coordinator.terminating().await;
+            // Stop accepting, close idle connections and wait for active ones.
+            self.server.stop(true).await;
+        };
+        tokio::time::timeout_at(deadline, stopped).await
     }
 }
 

@@ -49,7 +49,7 @@ pub(crate) struct GroupActor {
     measurement: Option<Arc<Mutex<Measurement>>>,
     stream_check: StreamCheck,
     consecutive_lock_timeouts: u32,
-    _shutdown_guard: TaskTrackerToken,
+    shutdown_guard: TaskTrackerToken,
 }
 
 enum Phase {
@@ -95,7 +95,7 @@ impl GroupActor {
                 measurement: None,
                 stream_check: StreamCheck::NotRequested,
                 consecutive_lock_timeouts: 0,
-                _shutdown_guard: shutdown_guard,
+                shutdown_guard,
             }
         });
         inbox.attach(address.recipient());
@@ -356,8 +356,10 @@ impl Handler<Wake> for GroupActor {
 impl Drop for GroupActor {
     // Unlike `Actor::stopped`, this also runs after a panic.
     fn drop(&mut self) {
-        if let Some(supervisor) = self.shared.supervisor.get() {
-            supervisor.do_send(ActorEnded { group: self.group.clone(), generation: self.handle.generation });
-        }
+        self.shared.supervisor.do_send(ActorEnded {
+            group: self.group.clone(),
+            generation: self.handle.generation,
+            _shutdown_guard: self.shutdown_guard.clone(),
+        });
     }
 }

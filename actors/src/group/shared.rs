@@ -1,6 +1,6 @@
 //! The state that all group actors of a process share.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use actix::Recipient;
 use rsc_group_core::Command;
@@ -18,8 +18,7 @@ pub(crate) struct Shared {
     pub(crate) catalog: Arc<Catalog>,
     pub(crate) registry: Arc<Registry>,
     pub(crate) runtime: Arc<Runtime>,
-    /// Set by the supervisor when it is started.
-    pub(crate) supervisor: OnceLock<Recipient<ActorEnded>>,
+    pub(crate) supervisor: Recipient<ActorEnded>,
     pub(crate) watch_requests: mpsc::UnboundedSender<WatchStream>,
     /// `None` outside tests.
     pub(crate) hooks: Option<Arc<dyn TestHooks>>,

@@ -5,6 +5,7 @@ use rsc_protocol::admin::{DeleteGroupRequest, GroupResponse};
 use rsc_protocol::heartbeat::HeartbeatRequest;
 use rsc_protocol::{GroupKey, HeartbeatResponse, Status};
 use tokio::sync::oneshot;
+use tokio_util::task::task_tracker::TaskTrackerToken;
 use tracing::Span;
 
 use crate::error::{CoordinatorError, InDoubt, Result, TxnError};
@@ -126,6 +127,8 @@ pub(crate) fn count_reply(reply: Reply) -> Reply {
 pub(crate) struct ActorEnded {
     pub(crate) group: GroupKey,
     pub(crate) generation: u64,
+    /// Keeps a shutdown from finishing before a crashed actor has been replaced.
+    pub(crate) _shutdown_guard: TaskTrackerToken,
 }
 
 /// Asks the resize watcher to watch a stream until its groups agree and no resize is running.

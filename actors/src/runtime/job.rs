@@ -9,8 +9,8 @@ use tokio::time::Instant;
 
 /// Work that is repeated until the shutdown starts.
 ///
-/// The shutdown neither interrupts a pass nor waits for it. A pass that must finish before the process
-/// exits takes a [guard](super::Shutdown::try_guard).
+/// The shutdown does not wait for a pass. A pass that must finish before the process exits
+/// takes a [guard](super::Shutdown::try_guard).
 pub trait Job: Send + 'static {
     /// Names the job in logs.
     const NAME: &'static str;
@@ -24,8 +24,17 @@ pub trait Job: Send + 'static {
     fn wait(&self, last_pass: Duration) -> impl Future<Output = ()>;
 }
 
+/// Whether the periodic jobs run by themselves.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Jobs {
+    /// Each job is repeated until the shutdown starts.
+    Periodic,
+    /// No job is started. A test calls [`Job::run_once`] for the passes that it needs.
+    Manual,
+}
+
 /// Runs passes of `job` until `terminating` resolves. A panic ends only the pass.
-pub(super) async fn repeat<J: Job>(mut job: J, terminating: impl Future<Output = ()>) {
+pub(crate) async fn repeat<J: Job>(mut job: J, terminating: impl Future<Output = ()>) {
     let mut terminating = pin!(terminating);
     let mut last_pass = Duration::ZERO;
     if J::RUNS_AT_START {

@@ -3,7 +3,7 @@
 mod arbiters;
 pub(crate) mod background;
 pub mod backoff;
-mod job;
+pub(crate) mod job;
 mod shutdown;
 mod threads;
 pub mod time;
@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 pub use self::arbiters::ArbiterPool;
 pub use self::background::Background;
-pub use self::job::Job;
+pub use self::job::{Job, Jobs};
 pub use self::shutdown::Shutdown;
 pub use self::threads::Threads;
 use self::watchdog::Watchdog;
@@ -51,11 +51,5 @@ impl Runtime {
     pub fn start_job(&self, job: impl Job) {
         let terminating = self.shutdown.terminating();
         self.background.spawn(move || job::repeat(job, terminating));
-    }
-
-    /// Like [`Self::start_job`], for a job that must not wait for the work on the background thread.
-    pub(crate) fn start_job_on_arbiter(&self, job: impl Job) {
-        let terminating = self.shutdown.terminating();
-        self.arbiters.arbiter(0).spawn_fn(move || drop(actix_rt::spawn(job::repeat(job, terminating))));
     }
 }

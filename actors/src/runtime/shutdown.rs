@@ -1,12 +1,12 @@
 //! Graceful shutdown (protocol: "Shutdown").
 
-use std::time::Duration;
-
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
-/// Tracks work that must finish before the process exits; actix does not wait for arbiters.
+/// Publishes the supervisor's terminating mode, so that a request can check it without a message.
+///
+/// It also tracks the work that must finish before the process exits; actix does not wait for arbiters.
 #[derive(Debug, Default)]
 pub struct Shutdown {
     tasks: TaskTracker,
@@ -14,7 +14,7 @@ pub struct Shutdown {
 }
 
 impl Shutdown {
-    /// Starts the shutdown. Returns `false` if it had already started.
+    /// Starts the shutdown, which only the supervisor does. Returns `false` if it had already started.
     pub(crate) fn start(&self) -> bool {
         let is_first = self.tasks.close();
         self.signal.cancel();
@@ -43,11 +43,14 @@ impl Shutdown {
         (!self.is_terminating()).then_some(guard)
     }
 
-    /// Waits until all guards are dropped. On timeout, returns how many remain.
-    pub async fn stopped(&self, timeout: Duration) -> Result<(), usize> {
-        match (tokio::time::timeout(timeout, self.tasks.wait()).await, self.tasks.len()) {
-            (Ok(()), _) | (_, 0) => Ok(()),
-            (Err(_), remaining) => Err(remaining),
-        }
+    /// Resolves when the shutdown has started and all guards are dropped.
+    pub(crate) fn finished(&self) -> impl Future<Output = ()> + use<> {
+        let tasks = self.tasks.clone();
+        async move { tasks.wait().await }
+    }
+
+    /// Returns the number of guards that have not been dropped.
+    pub(crate) fn unfinished(&self) -> usize {
+        self.tasks.len()
     }
 }

@@ -1,19 +1,19 @@
 //! The entry point of the crate: starts the actors and routes requests to them.
 
 use std::pin::pin;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
+use actix::Addr;
 use rsc_group_core::{Command, Group, Loaded};
 use rsc_protocol::{ErrorCode, GroupKey, Timestamp};
 use rsc_store::{GroupStore, MutexToken, WriteOutcome, report_progress};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
-use super::actor::Supervisor;
+use super::actor::{Supervisor, Terminate};
 use super::discovery::{IndexRefresh, VersionPoll};
 use super::spawn::ensure_actor;
-use super::tombstones::TombstoneRemoval;
 use crate::config::CoordinatorSettings;
 use crate::error::{Absence, CoordinatorError, Result, TxnError};
 use crate::group::engine;
@@ -23,9 +23,8 @@ use crate::group::state::ActorState;
 use crate::handle::inbox::{CloseReason, PushError, enable_wake_coalescing};
 use crate::handle::message::{Reply, Request, WatchStream, count_reply};
 use crate::handle::registry::{GroupHandle, Registry};
-use crate::metrics;
 use crate::runtime::watchdog::monitor_request_thread;
-use crate::runtime::{Job, Runtime, Threads};
+use crate::runtime::{Job, Jobs, Runtime, Threads};
 use crate::storage::Storage;
 use crate::storage::catalog::{Catalog, Presence};
 use crate::storage::index_cache::IndexCache;
@@ -34,6 +33,8 @@ use crate::storage::trackers::Trackers;
 
 /// Limits retries when the actor stops between the lookup and the push.
 const MAX_ATTEMPTS: usize = 4;
+/// Actix's default. It limits nothing, because the supervisor's messages are sent with `do_send`.
+const MAILBOX_CAPACITY: usize = 16;
 /// Well below the idle timeout of admin requests.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -41,10 +42,11 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 #[derive(Clone)]
 pub struct Actors {
     shared: Arc<Shared>,
+    supervisor: Addr<Supervisor>,
 }
 
 impl Actors {
-    /// Starts the supervisor and the threads that run group actors, but no periodic job.
+    /// Starts the supervisor and the threads that run group actors.
     ///
     /// Must be called inside an actix system. The store does not have to be reachable. An actor
     /// sends to `watch_requests` when its stream has a resize to drive or to check.
@@ -52,6 +54,7 @@ impl Actors {
         settings: CoordinatorSettings,
         store: Arc<dyn GroupStore>,
         threads: Threads,
+        jobs: Jobs,
         watch_requests: mpsc::UnboundedSender<WatchStream>,
         hooks: Option<Arc<dyn TestHooks>>,
     ) -> Self {
@@ -68,33 +71,27 @@ impl Actors {
         });
         let catalog =
             Arc::new(Catalog { storage: Arc::clone(&storage), registry: Arc::clone(&registry), index });
+        let (sender, mailbox) = actix::dev::channel::channel(MAILBOX_CAPACITY);
+        let supervisor = Addr::<Supervisor>::new(sender);
         let shared = Arc::new(Shared {
             storage,
             catalog,
             registry,
             runtime,
-            supervisor: OnceLock::new(),
+            supervisor: supervisor.clone().recipient(),
             watch_requests,
             hooks,
         });
-        Supervisor::spawn(&shared);
-        Actors { shared }
+        Supervisor::spawn(Arc::clone(&shared), jobs, mailbox);
+        Actors { shared, supervisor }
     }
 
-    /// Starts the periodic jobs that follow peers and remove tombstones. Call once.
-    pub fn start_jobs(&self) {
-        let shared = &self.shared;
-        shared.runtime.start_job_on_arbiter(self.index_refresh());
-        shared.runtime.start_job_on_arbiter(self.version_poll());
-        shared.runtime.start_job_on_arbiter(TombstoneRemoval { store: Arc::clone(&shared.storage.store) });
-    }
-
-    /// Returns the job that starts an actor for every group in the index, and repairs the index.
+    /// Returns the supervisor's job that follows the group index, for a test to run one pass.
     pub fn index_refresh(&self) -> impl Job + use<> {
         IndexRefresh::new(Arc::clone(&self.shared))
     }
 
-    /// Returns the job that wakes the actors of groups with members if their stored version has changed.
+    /// Returns the supervisor's job that polls the stored versions, for a test to run one pass.
     pub fn version_poll(&self) -> impl Job + use<> {
         VersionPoll { shared: Arc::clone(&self.shared) }
     }
@@ -181,18 +178,23 @@ impl Actors {
         actix_rt::spawn(monitor_request_thread(Arc::clone(&self.shared.runtime.watchdog)));
     }
 
-    /// Starts a graceful shutdown (protocol: "Shutdown").
+    /// Asks the supervisor for a graceful shutdown, and waits for its answer (protocol: "Shutdown").
     ///
-    /// Running transactions finish. New and queued requests are rejected, and ticks stop.
-    pub fn begin_termination(&self) {
-        if !self.shared.runtime.shutdown.start() {
-            return;
+    /// Running transactions and admin operations finish. New and queued requests are rejected, and ticks
+    /// stop. The shutdown goes on after a timeout, and the call can be repeated.
+    ///
+    /// # Errors
+    /// Returns the number of group actors and admin operations that are still running after `timeout`.
+    pub async fn terminate(&self, timeout: Duration) -> Result<(), usize> {
+        let (ended, answer) = oneshot::channel();
+        self.supervisor.do_send(Terminate { ended });
+        if let Ok(Ok(())) = tokio::time::timeout(timeout, answer).await {
+            return Ok(());
         }
-        metrics::terminating();
-        tracing::info!("terminating; waiting for running transactions");
-        // Wake the actors so that they notice the shutdown.
-        for group in self.shared.registry.groups() {
-            self.shared.registry.request_tick(&group);
+        // There is also no answer if the supervisor has stopped after an earlier call.
+        match self.shared.runtime.shutdown.unfinished() {
+            0 => Ok(()),
+            unfinished => Err(unfinished),
         }
     }
 

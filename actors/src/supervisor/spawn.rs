@@ -29,9 +29,10 @@ pub(crate) fn ensure_actor(shared: &Arc<Shared>, group: &GroupKey) -> GroupHandl
 ///
 /// The new actor inherits the inbox and reloads everything else. `actix::Supervisor` is not used
 /// because it restarts the same, possibly inconsistent, actor value.
-pub(super) fn restart_if_crashed(shared: &Arc<Shared>, ActorEnded { group, generation }: ActorEnded) {
-    let Some(mut handle) = shared.registry.get_mut(&group) else { return };
-    if handle.generation != generation || handle.inbox.is_closed() {
+pub(super) fn restart_if_crashed(shared: &Arc<Shared>, ended: &ActorEnded) {
+    let group = &ended.group;
+    let Some(mut handle) = shared.registry.get_mut(group) else { return };
+    if handle.generation != ended.generation || handle.inbox.is_closed() {
         return;
     }
     handle.generation += 1;
@@ -41,5 +42,5 @@ pub(super) fn restart_if_crashed(shared: &Arc<Shared>, ActorEnded { group, gener
     drop(stats);
     metrics::restarted();
     tracing::error!(%group, "group actor crashed; restarting");
-    GroupActor::spawn(Arc::clone(shared), group, handle.clone());
+    GroupActor::spawn(Arc::clone(shared), group.clone(), handle.clone());
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rsc_actors::error::{CoordinatorError, Result};
-use rsc_actors::runtime::Threads;
+use rsc_actors::runtime::{Jobs, Threads};
 use rsc_actors::{Actors, CoordinatorSettings, Request, Response, TestHooks};
 use rsc_group_core::Command;
 use rsc_protocol::{GroupKey, HeartbeatEpoch, HeartbeatRequest, HeartbeatResponse};
@@ -67,19 +67,18 @@ impl std::fmt::Debug for Coordinator {
 impl Coordinator {
     /// Starts the actors on their own threads, and the periodic jobs.
     ///
-    /// Must be called inside an actix system that keeps running until [`Coordinator::stopped`]
+    /// Must be called inside an actix system that keeps running until [`Coordinator::terminate`]
     /// resolves. The store does not have to be reachable.
     pub fn start(settings: CoordinatorSettings, store: Arc<dyn GroupStore>) -> Coordinator {
-        let coordinator = Self::start_without_jobs(settings, store, Threads::Dedicated);
-        coordinator.start_jobs();
-        coordinator
+        Self::start_with(settings, store, Threads::Dedicated, Jobs::Periodic)
     }
 
-    /// Like [`Self::start`], but does only the work that requests cause. Tests use this.
-    pub fn start_without_jobs(
+    /// Like [`Self::start`], but lets a test choose the threads, and do without the periodic jobs.
+    pub fn start_with(
         settings: CoordinatorSettings,
         store: Arc<dyn GroupStore>,
         threads: Threads,
+        jobs: Jobs,
     ) -> Coordinator {
         #[cfg(test)]
         let hooks = Arc::<crate::tests::Hooks>::default();
@@ -89,7 +88,7 @@ impl Coordinator {
         let actor_hooks: Option<Arc<dyn TestHooks>> = None;
 
         let (watch_sender, watch_requests) = mpsc::unbounded_channel();
-        let actors = Actors::start(settings, store, threads, watch_sender, actor_hooks);
+        let actors = Actors::start(settings, store, threads, jobs, watch_sender, actor_hooks);
         let runtime = actors.runtime();
         let catalog = actors.catalog();
         let storage = &catalog.storage;
@@ -139,7 +138,7 @@ impl Coordinator {
         });
 
         runtime.arbiters.spawn(Arc::clone(&resizes).serve(watch_requests));
-        Coordinator {
+        let coordinator = Coordinator {
             actors,
             groups,
             resizes,
@@ -152,13 +151,16 @@ impl Coordinator {
             ended_processes: Arc::default(),
             #[cfg(test)]
             hooks,
+        };
+        if jobs == Jobs::Periodic {
+            coordinator.start_jobs();
         }
+        coordinator
     }
 
-    /// Starts every periodic job that the store and the settings allow.
-    pub(crate) fn start_jobs(&self) {
+    /// Starts the periodic jobs that the store and the settings allow. The supervisor starts its own.
+    fn start_jobs(&self) {
         let runtime = self.actors.runtime();
-        self.actors.start_jobs();
         runtime.start_job(HealthScan::new(Arc::clone(&self.queries)));
         let sampler = Arc::clone(&self.sampler);
         runtime.start_job(RetentionWorker::new(Arc::clone(&self.data), move |prefix| {
@@ -301,12 +303,12 @@ impl Coordinator {
         self.actors.runtime().background.run(move || task(coordinator)).await
     }
 
-    /// Starts a graceful shutdown (protocol: "Shutdown").
+    /// Shuts down gracefully. See [`Actors::terminate`].
     ///
-    /// Running transactions finish. New and queued heartbeats and changes are rejected, and
-    /// maintenance ticks stop.
-    pub fn begin_termination(&self) {
-        self.actors.begin_termination();
+    /// # Errors
+    /// Returns the number of group actors and admin operations that are still running after `timeout`.
+    pub async fn terminate(&self, timeout: Duration) -> Result<(), usize> {
+        self.actors.terminate(timeout).await
     }
 
     /// Returns whether shutdown has started.
@@ -318,14 +320,6 @@ impl Coordinator {
     /// Resolves when shutdown starts.
     pub async fn terminating(&self) {
         self.actors.runtime().shutdown.terminating().await;
-    }
-
-    /// Waits until all actors and admin operations have finished after shutdown started.
-    ///
-    /// # Errors
-    /// Returns the number still running after `timeout`.
-    pub async fn stopped(&self, timeout: Duration) -> Result<(), usize> {
-        self.actors.runtime().shutdown.stopped(timeout).await
     }
 }
 

@@ -168,7 +168,6 @@ async fn run_coordinator(
         // Nothing may keep running, because another Redis could take the port.
         status = redis.wait_for_exit() => bail!("the temporary Redis exited ({status})"),
     };
-    running.coordinator.begin_termination();
     tokio::select! {
         _ = running.stop(&config.server) => {}
         _ = stop.next() => {}

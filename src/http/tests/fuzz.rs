@@ -115,8 +115,7 @@ impl TestServer {
     }
 
     async fn shutdown(self) {
-        self.coordinator.begin_termination();
-        let _late = self.coordinator.stopped(Duration::from_secs(5)).await;
+        let _late = self.coordinator.terminate(Duration::from_secs(5)).await;
     }
 }
 

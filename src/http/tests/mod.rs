@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use actix_web::web::Data;
 use metrics_exporter_prometheus::PrometheusBuilder;
-use rsc_coordinator::{Coordinator, Threads};
+use rsc_coordinator::{Coordinator, Jobs, Threads};
 use rsc_protocol::keys::Keys;
 use rsc_store::MemoryStore;
 
@@ -26,7 +26,7 @@ fn state(insecure: bool) -> Data<AppState> {
     let store = Arc::new(MemoryStore::new(Keys::default(), config.coordination.mutex_ttl));
     let settings = bootstrap::coordinator_settings(&config, "i");
     Data::new(AppState {
-        coordinator: Coordinator::start_without_jobs(settings, store, Threads::Dedicated),
+        coordinator: Coordinator::start_with(settings, store, Threads::Dedicated, Jobs::Manual),
         instance_id: "i".to_owned(),
         max_body: 1 << 14,
         started: Instant::now(),

@@ -13,14 +13,14 @@ use crate::resize::fence_check::FenceCheck;
 use crate::tests::*;
 
 #[test]
-fn no_job_runs_until_started() {
+fn jobs_run_only_if_periodic() {
     with_paused_clock(async {
         let store = FaultyStore::new(memory_store());
-        let coordinator = start(settings("a"), &store);
+        let _manual = start(settings("a"), &store);
         sleep(Duration::from_secs(60)).await;
         assert_eq!(store.all_calls(), 0);
 
-        coordinator.start_jobs();
+        let coordinator = start_with_jobs(settings("b"), &store);
         sleep(coordinator.settings().index_refresh_interval * 5 / 2).await;
         assert_eq!(store.calls("all_stream_settings"), 3, "a retention pass at once, and in each interval");
     });
@@ -263,8 +263,7 @@ async fn resize_and_stop(server: &RedisServer, shard_count: i64) {
     coordinator.resizes().scale("orders", None, scale_request(shard_count)).await.unwrap();
     let is_resized = async || stored_group(&coordinator, &orders()).await.active_resharding_id.is_none();
     eventually("the resize ends", is_resized).await;
-    coordinator.begin_termination();
-    coordinator.stopped(TIMEOUT).await.unwrap();
+    coordinator.terminate(TIMEOUT).await.unwrap();
 }
 
 async fn start_with_loaded_group(server: &RedisServer) -> Coordinator {

@@ -35,7 +35,7 @@ use tokio::time::{Instant, sleep};
 
 use self::ext::{MemberExt, RedisServerExt};
 use self::faults::{Fault, FaultyStore};
-use crate::{Coordinator, CoordinatorError, CoordinatorSettings, Threads};
+use crate::{Coordinator, CoordinatorError, CoordinatorSettings, Jobs, Threads};
 
 /// Generous, so that tests pass on a loaded machine.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(100);
@@ -152,7 +152,11 @@ pub(crate) fn long_mutex_store() -> Arc<MemoryStore> {
 }
 
 pub(crate) fn start(settings: CoordinatorSettings, store: &Arc<impl GroupStore>) -> Coordinator {
-    Coordinator::start_without_jobs(settings, store.clone(), THREADS.get())
+    Coordinator::start_with(settings, store.clone(), THREADS.get(), Jobs::Manual)
+}
+
+pub(crate) fn start_with_jobs(settings: CoordinatorSettings, store: &Arc<impl GroupStore>) -> Coordinator {
+    Coordinator::start_with(settings, store.clone(), THREADS.get(), Jobs::Periodic)
 }
 
 /// Makes another instance hold the mutex `key` of the memory store.

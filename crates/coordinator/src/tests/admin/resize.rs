@@ -111,8 +111,7 @@ mod real_time {
                 .await;
             }
             let id = scale(&one, 3).await.unwrap();
-            one.begin_termination();
-            one.stopped(Duration::from_secs(10)).await.unwrap();
+            one.terminate(Duration::from_secs(10)).await.unwrap();
             for group in &groups {
                 assert!(
                     stored_group(&two, group).await.active_resharding_id.is_some(),

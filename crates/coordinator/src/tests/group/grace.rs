@@ -148,8 +148,7 @@ fn restart_suspends_expiry() {
         let store = memory_store();
         let first = start(with_lease(2_000), &store);
         let (mut m1, _) = two_members(&first).await;
-        first.begin_termination();
-        first.stopped(TIMEOUT).await.unwrap();
+        first.terminate(TIMEOUT).await.unwrap();
         sleep(Duration::from_millis(2_050)).await;
         let second = start(with_lease(2_000), &store);
         let response = m1.heartbeat(&second, &orders()).await.unwrap();

@@ -179,11 +179,10 @@ fn shutdown_ends_all_long_polls() {
         let coordinator = start(long_interval(), &memory_store());
         create(&coordinator, &orders(), 2).await;
         let polls = park_two_readers(&coordinator).await;
-        coordinator.begin_termination();
+        coordinator.terminate(TIMEOUT).await.unwrap();
         for poll in polls {
             assert_eq!(code(poll.await.unwrap().1), "COORDINATOR_TERMINATING");
         }
-        coordinator.stopped(TIMEOUT).await.unwrap();
     });
 }
 

@@ -169,8 +169,7 @@ fn starts_while_redis_is_unavailable() {
         create(&one, &orders(), 4).await;
         let store = FaultyStore::new(memory);
         store.set_disconnected(true);
-        let coordinator = start(long_lease("b"), &store);
-        coordinator.start_jobs();
+        let coordinator = start_with_jobs(long_lease("b"), &store);
         assert_eq!(code(coordinator.health().ready().await), "REDIS_UNAVAILABLE");
         assert_eq!(
             code(MemberState::new("m1").heartbeat(&coordinator, &orders()).await),

@@ -2,10 +2,13 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use futures_util::FutureExt;
 use futures_util::future::join_all;
+use rsc_actors::Request;
 use rsc_group_core::Command;
 use rsc_protocol::Status;
 
+use super::start_with_stuck_discovery;
 use crate::Coordinator;
 use crate::tests::*;
 
@@ -123,5 +126,47 @@ fn restarted_actor_serves_queued_requests() {
             assert_eq!(response.unwrap().unwrap().status, Status::Ok);
         }
         assert_eq!(coordinator.queries().actor(&orders()).await.unwrap().restarts, 1);
+    });
+}
+
+#[test]
+fn restart_does_not_wait_for_discovery() {
+    with_paused_clock(async {
+        let store = FaultyStore::new(memory_store());
+        let coordinator = start_with_stuck_discovery(&store).await;
+        coordinator.hooks.set_before_txn(|commands| {
+            assert!(!commands.iter().any(|command| is_from(command, "poison")), "injected panic");
+        });
+        let started = Instant::now();
+        assert_eq!(code(spawn_join(&coordinator, "poison").await.unwrap()), "INTERNAL_ERROR");
+        assert_eq!(spawn_join(&coordinator, "next").await.unwrap().unwrap().status, Status::Ok);
+        assert_eq!(started.elapsed(), Duration::ZERO);
+    });
+}
+
+#[test]
+fn crash_during_shutdown_leaves_no_request_unanswered() {
+    with_paused_clock(async {
+        let store = FaultyStore::new(memory_store());
+        let coordinator = start(long_lease("a"), &store);
+        create(&coordinator, &orders(), 8).await;
+        let terminated = coordinator.clone();
+        coordinator.hooks.set_before_txn(move |commands| {
+            if commands.iter().any(|command| is_from(command, "poison")) {
+                // The supervisor gets this message before it learns of the crash.
+                let _ = terminated.terminate(TIMEOUT).now_or_never();
+                panic!("injected panic");
+            }
+        });
+        // A deletion joins no batch, so it is still queued when the actor crashes.
+        let group = orders();
+        let mut member = MemberState::new("poison");
+        let (_, deleted) = tokio::join!(
+            biased;
+            member.heartbeat(&coordinator, &group),
+            coordinator.actors.submit(&group, Request::Delete(delete_request(true))),
+        );
+        assert_eq!(code(deleted), "COORDINATOR_TERMINATING");
+        coordinator.terminate(TIMEOUT).await.unwrap();
     });
 }
