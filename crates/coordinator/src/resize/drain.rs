@@ -1,4 +1,6 @@
 //! Checks whether consumer groups have finished reading removed shards.
+//!
+//! This only asks Redis. [`rsc_group_core::resize`] decides when a shard is retired or deleted.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -3,7 +3,7 @@
 //!
 //! Every instance that serves a group of the stream works on its resizes, one instance at a time
 //! under the stream mutex. All progress is stored in the group metadata, so any instance can resume
-//! a resize that another one started.
+//! a resize that another one started. `docs/internals/resize.md` follows a resize from file to file.
 
 pub(crate) mod commands;
 pub(crate) mod drain;

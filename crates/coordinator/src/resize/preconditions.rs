@@ -1,4 +1,6 @@
-//! Checks that decide whether a scale or rollback request is allowed.
+//! Checks a scale or rollback request against the settings and the groups' metadata.
+//!
+//! A refusal that depends on the messages in the shards is made by [`super::forecast`].
 
 use rsc_actors::error::{CoordinatorError, Result};
 use rsc_actors::storage::Storage;

@@ -1,4 +1,7 @@
 //! Drives resizes in the background, with one task per stream.
+//!
+//! A task starts after a scale or rollback request, when a group actor loads a running migration or may
+//! differ from the stream's other groups, and when [`super::fence_check`] finds lost writes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,4 +1,6 @@
 //! Trims the start of a shard, up to the first message that a group needs (protocol: "Retention").
+//!
+//! It also deletes a removed shard once it is empty, if a resize has left that to retention.
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use rsc_actors::error::Result;
