@@ -7,7 +7,7 @@ use serde::Deserialize;
 
 use super::RedisContext;
 
-/// What [`lookup`] has found at a metadata key.
+/// The result of reading a metadata key.
 #[derive(Debug)]
 pub(super) enum MetadataLookup {
     Valid(Box<StoredGroup>),
