@@ -14,7 +14,7 @@ pub struct Shutdown {
 }
 
 impl Shutdown {
-    /// Starts the shutdown, which only the supervisor does. Returns `false` if it had already started.
+    /// Starts the shutdown, which is the supervisor's job. Returns `false` if it had already started.
     pub(crate) fn start(&self) -> bool {
         let is_first = self.tasks.close();
         self.signal.cancel();

@@ -188,8 +188,13 @@ impl Actors {
     pub async fn terminate(&self, timeout: Duration) -> Result<(), usize> {
         let (ended, answer) = oneshot::channel();
         self.supervisor.do_send(Terminate { ended });
-        if let Ok(Ok(())) = tokio::time::timeout(timeout, answer).await {
-            return Ok(());
+        match tokio::time::timeout(timeout, answer).await {
+            Ok(Ok(())) => return Ok(()),
+            // A supervisor that has panicked must not keep the process from shutting down.
+            Ok(Err(_)) if self.shared.runtime.shutdown.start() => {
+                tracing::error!("supervisor has ended; terminating without it");
+            }
+            Ok(Err(_)) | Err(_) => {}
         }
         // There is also no answer if the supervisor has stopped after an earlier call.
         match self.shared.runtime.shutdown.unfinished() {
