@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use rsc_group_core::Group;
-use rsc_group_core::resize::{inspected_shards, published_epoch};
+use rsc_group_core::resize::{inspected_shards, published_epoch, used_shard_limit};
 use rsc_protocol::admin::GroupState;
 use serde::{Deserialize, Serialize};
 
@@ -302,7 +302,9 @@ fn unfinished_other_key(world: &StreamWorld) -> Option<String> {
 fn is_hidden(world: &StreamWorld, id: u64, message: &Message) -> bool {
     let groups: Vec<Group> = world.stored().iter().map(|stored| stored.group.clone()).collect();
     let published = published_epoch(&groups);
-    let fences = world.streams.fences(&inspected_shards(&groups));
+    // This range is the protocol's. Taking it from the planner would excuse the planner's mistakes.
+    let first_unknown = used_shard_limit(&groups, &BTreeMap::new());
+    let fences = world.streams.fences(&(0..first_unknown + 4).into());
     if fences.values().any(|fence| fence.epoch() > published) {
         return false;
     }

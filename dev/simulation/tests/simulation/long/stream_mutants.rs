@@ -71,7 +71,7 @@ const RETAINED_KEY_CASES: &[Case] = &[
 ];
 
 const CONSUMER_CASES: &[Case] = &[
-    ("LateReadIgnored", "key-order", Network, 1_000),
+    ("LateReadIgnored", "key-order", Network, 1_005),
     ("LostWritesIgnored", "newest-last", Crash, 1_009),
     ("UnansweredAckForgotten", "handled-once", Network, 1_007),
     ("CrashCountsAsFailure", "crash-loop-ends", Crash, 1_008),
