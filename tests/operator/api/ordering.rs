@@ -387,6 +387,15 @@ async fn repairs_a_lost_growth_that_only_a_kept_shard_shows() {
 }
 
 #[tokio::test]
+async fn damaged_fence_of_an_unused_shard_does_not_stop_a_resize() {
+    let redis = RedisServer::start();
+    let daemon = start_without_monitoring(&redis);
+    let stream = Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
+    redis.exec(&["SET", &fence_key("orders", 3), "damaged"]);
+    resize(&stream, 2).await;
+}
+
+#[tokio::test]
 async fn older_fences_of_kept_shards_do_not_undo_a_shrink() {
     let redis = RedisServer::start();
     let daemon = start_without_monitoring(&redis);

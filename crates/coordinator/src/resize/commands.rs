@@ -29,7 +29,7 @@ use crate::admin::warnings;
 use crate::health::blocked;
 use crate::metrics;
 use crate::stream::groups::load_stream_groups;
-use crate::stream::layouts;
+use crate::stream::{layouts, stream_lock};
 
 /// The result of a scale request.
 #[derive(Debug)]
@@ -447,6 +447,8 @@ async fn roll_back_locked(
         return Ok(RollbackOutcome { migration, is_repeat });
     }
     if !is_repeat {
+        // The forecast has read every shard, which can take most of the mutex's lifetime.
+        stream_lock::renew(&resizes.storage, prefix, token).await?;
         let note = RollbackNote {
             requested_by: request.requested_by.clone(),
             reason: request.reason.clone(),

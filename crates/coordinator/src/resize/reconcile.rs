@@ -9,7 +9,7 @@ use rsc_actors::storage::provision::provision;
 use rsc_actors::storage::{Storage, fences};
 use rsc_actors::{Actors, Request};
 use rsc_group_core::resize::{Action, DrainCheck, Plan, StreamView, plan_next};
-use rsc_group_core::{Command, Group, Migration, MigrationStep, ShardSet};
+use rsc_group_core::{Command, Group, Migration, MigrationStep, ShardFence, ShardSet};
 use rsc_protocol::resize::{BlockReason, Retire};
 use rsc_protocol::{ErrorCode, GroupKey, Timestamp};
 use rsc_store::{MutexToken, ShardDeletion, ShardView};
@@ -23,6 +23,7 @@ use crate::stream::{absent_groups, layouts, managed_keys};
 
 /// Limits how long a pass holds the stream mutex. The next pass continues the work.
 const MAX_ITERATIONS: usize = 64;
+const MAX_CONCURRENT_FENCE_READS: usize = 32;
 const MAX_CONCURRENT_DELETIONS: usize = 16;
 
 /// The state of the stream at the end of a pass.
@@ -47,6 +48,8 @@ pub(super) async fn reconcile(resizes: &Resizes, prefix: &str, token: &MutexToke
 async fn run_steps(resizes: &Resizes, prefix: &str, token: &MutexToken) -> Result<PassResult> {
     let mut checks = BTreeMap::new();
     let mut fences = BTreeMap::new();
+    // Unused shards whose fences count as absent, because they could not be read.
+    let mut unreadable = ShardSet::new();
     let new_migration_id = new_migration_id();
     let mut iterations = 0;
     loop {
@@ -88,7 +91,14 @@ async fn run_steps(resizes: &Resizes, prefix: &str, token: &MutexToken) -> Resul
                     fences.extend(fences::read(&resizes.storage, prefix, &shards, Some(layout), None).await?);
                 }
                 Action::ReadFences(shards) => {
-                    fences.extend(fences::read(&resizes.storage, prefix, &shards, None, None).await?);
+                    let mut readable = read_unused_fences(&resizes.storage, prefix, &shards).await;
+                    for shard in shards.iter() {
+                        let fence = readable.remove(&shard).unwrap_or_else(|| {
+                            unreadable.insert(shard);
+                            ShardFence::default()
+                        });
+                        fences.insert(shard, fence);
+                    }
                 }
                 Action::Provision { group, shards } => {
                     checks.clear();
@@ -97,6 +107,8 @@ async fn run_steps(resizes: &Resizes, prefix: &str, token: &MutexToken) -> Resul
                 }
                 Action::Step { group, resharding_id, step } => {
                     checks.clear();
+                    // The step may put these shards to use, and their fences must then be raised.
+                    fences.retain(|shard, _| !unreadable.remove(*shard));
                     if step == MigrationStep::Finish {
                         record_kept_shards(&resizes.storage, &groups, &group, now).await?;
                     }
@@ -108,6 +120,22 @@ async fn run_steps(resizes: &Resizes, prefix: &str, token: &MutexToken) -> Resul
             }
         }
     }
+}
+
+/// Reads the fences of shards that no group uses, and leaves out those that cannot be read.
+///
+/// A damaged fence or an unavailable node must not stop a resize that does not need it. The periodic fence
+/// check reads them again.
+async fn read_unused_fences(storage: &Storage, prefix: &str, shards: &ShardSet) -> BTreeMap<u32, ShardFence> {
+    let mut reads = Vec::new();
+    for shard in shards.iter() {
+        reads.push(async move {
+            fences::read(storage, prefix, &[shard].into(), None, None).await.unwrap_or_default()
+        });
+    }
+    let fences: Vec<_> =
+        futures_util::stream::iter(reads).buffer_unordered(MAX_CONCURRENT_FENCE_READS).collect().await;
+    fences.into_iter().flatten().collect()
 }
 
 pub(super) fn new_migration_id() -> String {
