@@ -170,8 +170,8 @@ export class Group<T = unknown> implements AsyncDisposable {
   /** Replaces a session that has failed to start or has lost its sidecar. */
   #call<Result>(key: Key, operation: string | object): Promise<Result> {
     if (this.#isClosed) throw new ClosedError("the group client is closed");
-    const { key: text, keyBase64 } = encodeKey(key);
-    const encodedKey = text === null ? { base64: keyBase64 } : checkText("key", text);
+    const encodedKey = encodeKey(key);
+    if (typeof encodedKey === "string") checkText("key", encodedKey);
     if (!this.#session || this.#session.isBroken()) {
       const settings = new Settings(this.stream, this.#options, GROUP_OPTIONS);
       const log = new ClientLog(this.#options.logger, this.stream);

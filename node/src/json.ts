@@ -11,8 +11,12 @@ const TOKEN = /\\.|"|-?\d[\d.eE+-]*/g;
 
 /** Like `JSON.stringify`, but writes a `bigint` as a number. */
 export function stringify(value: unknown): string | undefined {
-  const mark = (_: string, item: unknown) => (typeof item === "bigint" ? `${MARK}${item}` : item);
-  return JSON.stringify(value, mark)?.replace(MARKED_INTEGER, "$1");
+  const text: string | undefined = JSON.stringify(value, markInteger);
+  return text?.includes(MARK) ? text.replace(MARKED_INTEGER, "$1") : text;
+}
+
+function markInteger(_: string, item: unknown): unknown {
+  return typeof item === "bigint" ? `${MARK}${item}` : item;
 }
 
 /** Like `JSON.parse`, but returns a `bigint` for an integer that a `number` may round. */

@@ -175,30 +175,55 @@ function toBytes(fields: Record<string, string>, encoding: "utf8" | "base64") {
   return Object.entries(fields).map(([name, value]) => [name, Buffer.from(value, encoding)] as const);
 }
 
-/** Returns the key and the fields of a message. Throws `TypeError` for a value of the wrong type. */
-export function encode({ key, data, fields = {} }: Content) {
-  const text: Record<string, string> = Object.create(null);
-  const binaryFields: Record<string, string> = Object.create(null);
-  if (data !== undefined) {
-    const document = ArrayBuffer.isView(data) ? undefined : json.stringify(data);
-    if (document === undefined) throw new TypeError("data must be a JSON value; pass bytes in fields");
-    if (Object.hasOwn(fields, "data")) {
-      throw new InvalidMessageError('pass either data or a field named "data", not both');
-    }
-    text.data = document;
-  }
-  for (const [name, value] of Object.entries(fields)) {
-    if (typeof value === "string") text[name] = value;
-    else if (ArrayBuffer.isView(value)) binaryFields[name] = toBase64(value);
-    else throw new TypeError(`the field "${name}" must be a string or bytes`);
-  }
-  return { ...encodeKey(key), fields: text, binaryFields };
+/** A key or the value of a field, as the sidecar expects it. */
+export type Bytes = string | { base64: string };
+
+/** A message as the sidecar expects it. */
+export interface Outgoing {
+  key: Bytes;
+  fields: [name: string, value: Bytes][];
 }
 
-export function encodeKey(key: Key): { key: string | null; keyBase64?: string } {
-  if (typeof key === "string" || typeof key === "bigint" || Number.isSafeInteger(key))
-    return { key: `${key}` };
-  if (ArrayBuffer.isView(key)) return { key: null, keyBase64: toBase64(key) };
+/** Throws `TypeError` for a value of the wrong type. */
+export function encode({ key, data, fields }: Content): Outgoing {
+  const encoded: Outgoing["fields"] = data === undefined ? [] : [["data", encodeData(data)]];
+  if (fields !== undefined) {
+    if (data !== undefined && Object.hasOwn(fields, "data")) {
+      throw new InvalidMessageError('pass either data or a field named "data", not both');
+    }
+    for (const [name, value] of Object.entries(fields)) encoded.push([name, encodeField(name, value)]);
+  }
+  return { key: encodeKey(key), fields: encoded };
+}
+
+/** Returns the key and the fields that a delivery of this content has. */
+export function encodeAsDelivered(content: Content) {
+  const { key, fields } = encode(content);
+  const textFields: Record<string, string> = Object.create(null);
+  const binaryFields: Record<string, string> = Object.create(null);
+  for (const [name, value] of fields) {
+    if (typeof value === "string") textFields[name] = value;
+    else binaryFields[name] = value.base64;
+  }
+  const keys = typeof key === "string" ? { key } : { key: null, keyBase64: key.base64 };
+  return { ...keys, fields: textFields, binaryFields };
+}
+
+function encodeData(data: unknown): string {
+  const document = ArrayBuffer.isView(data) ? undefined : json.stringify(data);
+  if (document === undefined) throw new TypeError("data must be a JSON value; pass bytes in fields");
+  return document;
+}
+
+function encodeField(name: string, value: string | Uint8Array): Bytes {
+  if (typeof value === "string") return value;
+  if (ArrayBuffer.isView(value)) return { base64: toBase64(value) };
+  throw new TypeError(`the field "${name}" must be a string or bytes`);
+}
+
+export function encodeKey(key: Key): Bytes {
+  if (typeof key === "string" || typeof key === "bigint" || Number.isSafeInteger(key)) return `${key}`;
+  if (ArrayBuffer.isView(key)) return { base64: toBase64(key) };
   throw new TypeError("key must be a string, an integer or bytes");
 }
 

@@ -10,7 +10,7 @@ import {
   UnavailableError,
 } from "./errors.js";
 import { ClientLog } from "./log.js";
-import { type Content, encode, type Fields, type Key } from "./message.js";
+import { type Bytes, type Content, encode, type Fields, type Key, type Outgoing } from "./message.js";
 import { checkOptions, checkText, PRODUCER_OPTIONS, type ProducerOptions, Settings } from "./settings.js";
 import { type Failure, Sidecar, toError } from "./sidecar.js";
 import { closedBeforeExit } from "./signals.js";
@@ -46,13 +46,6 @@ export interface PublishOptions {
 type TraceContext = Omit<PublishOptions, "fields">;
 type Result = Published | PublishError;
 type Reply = (Published | Failure)[];
-type Bytes = string | { base64: string };
-
-/** A message as the sidecar expects it. */
-interface Outgoing {
-  key: Bytes;
-  fields: [name: string, value: Bytes][];
-}
 
 /**
  * Publishes each message to the shard for its key, in the order of the calls.
@@ -247,16 +240,15 @@ class Session {
 
 function toOutgoing(content: Content): Outgoing {
   checkOptions(content, ["key", "data", "fields"], "message.");
-  const { key, keyBase64, fields: textFields, binaryFields } = encode(content);
-  const fields: Outgoing["fields"] = [];
-  for (const [name, text] of Object.entries(textFields)) fields.push([wellFormed(name), wellFormed(text)]);
-  for (const [name, base64] of Object.entries(binaryFields)) fields.push([wellFormed(name), { base64 }]);
-  return { key: key === null ? { base64: keyBase64! } : wellFormed(key), fields };
+  const message = encode(content);
+  checkUnicode(message.key);
+  for (const field of message.fields) field.forEach(checkUnicode);
+  return message;
 }
 
 /** The sidecar cannot parse a request that has half of a surrogate pair. */
-function wellFormed(text: string): string {
-  if (text.isWellFormed()) return text;
+function checkUnicode(bytes: Bytes): void {
+  if (typeof bytes !== "string" || bytes.isWellFormed()) return;
   throw new InvalidMessageError("nothing was published: a key or field is not valid Unicode");
 }
 

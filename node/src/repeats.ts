@@ -3,7 +3,7 @@
 import { isUtf8 } from "node:buffer";
 
 import { Declined, RscError } from "./errors.js";
-import { decode, encode, type Message } from "./message.js";
+import { decode, encodeAsDelivered, type Message } from "./message.js";
 
 /** How many of a key's earlier messages are repeated with a new one. */
 const EARLIER_MESSAGES = 2;
@@ -61,7 +61,7 @@ function nextDelivery<T>(handled: Handled<T>, signal: AbortSignal): Message<T> {
   const fields = Object.entries(handled.message.fields).map(([name, bytes]) => {
     return [name, isUtf8(bytes) ? Buffer.from(bytes).toString() : bytes] as const;
   });
-  const content = encode({ key, fields: Object.fromEntries(fields) });
+  const content = encodeAsDelivered({ key, fields: Object.fromEntries(fields) });
   const message = { ...content, id, entryId, shard, deliveries: handled.deliveryCount, fencingToken };
   const copy = decode<T>({ message, lastError: null, traceparent, tracestate }, { signal });
   return Object.defineProperty(copy, "keyBytes", { value: keyBytes });

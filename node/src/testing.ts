@@ -6,7 +6,7 @@ import { type BatchHandler, Consumer, DEFAULT_MAX_MESSAGES, type Handler } from 
 import { ConfigError, Declined, RejectedError, RscError } from "./errors.js";
 import { Group } from "./group.js";
 import { ClientLog } from "./log.js";
-import { type Content, decode, type Delivery, encode, type Key, type Message } from "./message.js";
+import { type Content, decode, type Delivery, encodeAsDelivered, type Key, type Message } from "./message.js";
 import { Producer, type Published, type PublishOptions } from "./producer.js";
 import { Repeater } from "./repeats.js";
 import { type RunningServers, startServers } from "./servers.js";
@@ -54,7 +54,7 @@ export function createMessage<T>(content: Content<T> & Partial<Properties>): Mes
     );
   }
   const id = `${entryId}@${shard}`;
-  const message = { ...encode(content), id, entryId, shard, deliveries: deliveryCount, fencingToken };
+  const message = { ...encodeAsDelivered(content), id, entryId, shard, deliveries: deliveryCount, fencingToken };
   const signal = content.signal ?? new AbortController().signal;
   const decoded = decode<T>({ message, lastError, traceparent: null, tracestate: null }, { signal });
   return Object.defineProperty(decoded, "publishedAt", { value: content.publishedAt ?? decoded.publishedAt });

@@ -13,6 +13,8 @@ Duration: TypeAlias = float | timedelta
 Path: TypeAlias = str | os.PathLike[str]
 
 _MAX_SECONDS = 10 * 365 * 24 * 3600
+# A union in `pair` would be built for every message of a batch.
+_PAIR_TYPES = (tuple, list)
 
 
 def wrong_type(name: str, expected: str, value: object) -> TypeError:
@@ -47,7 +49,7 @@ def texts(name: str, value: object) -> list[str]:
 
 
 def pair(name: str, value: object) -> tuple[object, object]:
-    if not isinstance(value, tuple | list) or len(value) != 2:
+    if not isinstance(value, _PAIR_TYPES) or len(value) != 2:
         raise wrong_type(name, "a pair", value)
     return value[0], value[1]
 

@@ -31,6 +31,9 @@ RESERVED_NAMES = frozenset(
     ]
 )
 DATA_FIELD = "data"
+_DATA_NAME = DATA_FIELD.encode()
+# A union in a function would be built for every message.
+_BYTES_TYPES = (bytes, bytearray, memoryview)
 
 
 class _Missing(enum.Enum):
@@ -62,14 +65,13 @@ def encode_content(data: object, fields: object) -> EncodedFields:
     pairs = [] if fields is None else _encode_fields(fields)
     if data is NO_DATA:
         return pairs
-    if isinstance(data, bytes | bytearray | memoryview):
+    if isinstance(data, _BYTES_TYPES):
         error = check.wrong_type("data", "a value that JSON can express", data)
         error.add_note("hint: to store bytes as they are, pass fields={'name': value}")
         raise error
-    data_name = DATA_FIELD.encode()
-    if pairs and any(name == data_name for name, _ in pairs):
+    if pairs and any(name == _DATA_NAME for name, _ in pairs):
         raise InvalidMessageError("pass either data or a field named 'data', not both")
-    return [(data_name, _json.encode(DATA_FIELD, data)), *pairs]
+    return [(_DATA_NAME, _json.encode(DATA_FIELD, data)), *pairs]
 
 
 def _encode_fields(fields: object) -> EncodedFields:
@@ -92,7 +94,7 @@ def _encode_raw(name: str, value: object) -> bytes:
             return value.encode("utf-8", "surrogateescape")
         except UnicodeEncodeError as error:
             raise InvalidMessageError(f"{name} is not valid Unicode") from error
-    if not isinstance(value, bytes | bytearray | memoryview):
+    if not isinstance(value, _BYTES_TYPES):
         raise check.wrong_type(name, "str or bytes", value)
     return bytes(value)
 
