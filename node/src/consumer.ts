@@ -189,13 +189,17 @@ export class Consumer<T = unknown> implements AsyncDisposable {
     }
   }
 
-  /** `handled` is the handler's argument: a batch, or one message. */
-  async #handle<Handled extends Message<T> | Message<T>[]>(
+  /**
+   * `handled` is the handler's argument: a batch, or one message.
+   *
+   * It is not `async`, because `AsyncLocalStorage` makes each further promise costly.
+   */
+  #handle<Handled extends Message<T> | Message<T>[]>(
     sidecar: Sidecar,
     log: ClientLog,
     handler: (handled: Handled) => unknown,
     handled: Handled,
-  ): Promise<Outcome> {
+  ): Outcome | Promise<Outcome> {
     const messages: Message<T>[] = Array.isArray(handled) ? [...handled] : [handled];
     const endCall = beginCall(
       sidecar,
