@@ -21,7 +21,11 @@ const STANDARD_ERROR = 2;
 export type Outcome = "done" | { failed: string } | { permanent: string } | { declined: number };
 
 /** Handles the messages of one call. It never rejects. */
-export type Receiver = (sidecar: Sidecar, deliveries: Delivery[], call: SignalSource) => Outcome | Promise<Outcome>;
+export type Receiver = (
+  sidecar: Sidecar,
+  deliveries: Delivery[],
+  call: SignalSource,
+) => Outcome | Promise<Outcome>;
 
 export interface Failure {
   class: string;

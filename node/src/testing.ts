@@ -54,7 +54,14 @@ export function createMessage<T>(content: Content<T> & Partial<Properties>): Mes
     );
   }
   const id = `${entryId}@${shard}`;
-  const message = { ...encodeAsDelivered(content), id, entryId, shard, deliveries: deliveryCount, fencingToken };
+  const message = {
+    ...encodeAsDelivered(content),
+    id,
+    entryId,
+    shard,
+    deliveries: deliveryCount,
+    fencingToken,
+  };
   const signal = content.signal ?? new AbortController().signal;
   const decoded = decode<T>({ message, lastError, traceparent: null, tracestate: null }, { signal });
   return Object.defineProperty(decoded, "publishedAt", { value: content.publishedAt ?? decoded.publishedAt });
