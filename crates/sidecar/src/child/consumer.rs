@@ -165,7 +165,8 @@ impl Handler {
             outcome = &mut call.ended => return self.result_of(outcome),
             reason = call_control.cancelled() => reason,
         };
-        if self.abort(&mut call, &reason, &call_control).await {
+        // Without the box, this rare path would enlarge the future of every call, which is moved several times.
+        if Box::pin(self.abort(&mut call, &reason, &call_control)).await {
             call_control.confirm_cancellation();
         }
         self.result_of(call.ended.await)

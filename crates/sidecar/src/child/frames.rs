@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use rsc_client::consumer::{BoxError, Declined, Interrupted, MemberRejected, Message, Permanent};
-use rsc_client::producer::{self, PublishError};
+use rsc_client::producer::{self, PublishError, Published};
 use rsc_client::{ErrorClass, NameStyle, RequestError, StartError};
 use rsc_protocol::monitoring::FieldText;
 use serde::{Deserialize, Serialize};
@@ -113,6 +113,25 @@ impl Publish {
     }
 }
 
+/// The result of one message, in the reply to [`Request::Publish`].
+#[derive(Serialize)]
+#[serde(untagged, rename_all_fields = "camelCase")]
+pub(super) enum PublishResult {
+    Published { shard: u32, stream_key: String, id: String, entry_id: String },
+    Failed(Failure),
+}
+
+impl From<Result<Published, PublishError>> for PublishResult {
+    fn from(result: Result<Published, PublishError>) -> Self {
+        match result {
+            Ok(Published { shard, stream_key, id, entry_id }) => {
+                PublishResult::Published { shard, stream_key, id, entry_id }
+            }
+            Err(error) => PublishResult::Failed(error.into()),
+        }
+    }
+}
+
 /// The way a handler has ended.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -139,13 +158,13 @@ impl Outcome {
     }
 }
 
-/// A line to the parent.
+/// A line to the parent. `V` is the value of a reply.
 #[derive(Serialize)]
 #[serde(tag = "type", rename_all = "camelCase", rename_all_fields = "camelCase")]
-pub(super) enum Event<'a> {
+pub(super) enum Event<'a, V = Value> {
     Reply {
         id: u64,
-        value: Option<&'a Value>,
+        value: Option<&'a V>,
         failure: Option<&'a Failure>,
     },
     /// Asks for a call of the consumer's handler, which [`Request::Ended`] answers.

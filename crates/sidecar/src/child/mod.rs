@@ -24,12 +24,13 @@ use listenfd::ListenFd;
 use metrics_exporter_prometheus::PrometheusHandle;
 use parking_lot::Mutex;
 use rsc_client::group::Group;
-use rsc_client::producer::{Producer, ProducerFactory, PublishError, Published};
+use rsc_client::producer::{Producer, ProducerFactory, PublishError};
 use rsc_process::client::status::install_recorder;
 use rsc_process::logging::{LogFormat, keep_only_warnings};
 use rustix::io::Errno;
 use rustix::process::Signal;
-use serde_json::{Value, json};
+use serde::Serialize;
+use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
 use tokio::net::unix::pipe;
@@ -38,7 +39,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use self::consumer::Control;
-use self::frames::{Batches, Event, Failure, Greeting, Hello, Publish, Request};
+use self::frames::{Batches, Event, Failure, Greeting, Hello, Publish, PublishResult, Request};
 use self::group::Operation;
 use self::parent::{Output, PING_INTERVAL, Parent};
 use self::settings::Settings;
@@ -176,7 +177,8 @@ async fn check_version(hello: &Hello, output: &mut Output) -> anyhow::Result<()>
          version of both"
     );
     let failure = Failure::new("SidecarError", &message);
-    let reply = serde_json::to_string(&Event::Reply { id: *id, value: None, failure: Some(&failure) })?;
+    let reply: Event<'_> = Event::Reply { id: *id, value: None, failure: Some(&failure) };
+    let reply = serde_json::to_string(&reply)?;
     output.write_all(format!("{reply}\n").as_bytes()).await?;
     anyhow::bail!(message)
 }
@@ -276,7 +278,7 @@ impl Child {
         match request {
             Request::Consume { id, group, batches, settings } => {
                 if let Err(failure) = self.consume(id, group, batches, &settings) {
-                    self.parent.reply(id, Err(failure));
+                    self.parent.refuse(id, failure);
                 }
             }
             Request::Produce { id, settings } => self.produce(id, &settings),
@@ -288,14 +290,14 @@ impl Child {
             Request::Key { id, client, key, operation } => self.call_group(id, client, key.0, operation),
             Request::Stop { client } => self.stop(client),
             Request::Health { id, client } => {
-                self.parent.reply(id, Ok(json!(self.clients.not_ready_reason(client))))
+                self.parent.reply(id, Ok(self.clients.not_ready_reason(client)))
             }
             Request::Ready { id, client } => {
                 self.reply_later(id, self.clients.clone().wait_until_ready(client))
             }
             Request::Inspect(inspection) => self.reply_later(inspection.id, inspection.run()),
             Request::Pong { at } => self.note_pong(at),
-            Request::Metrics { id } => self.parent.reply(id, Ok(self.metrics.render().into())),
+            Request::Metrics { id } => self.parent.reply(id, Ok(self.metrics.render())),
             Request::Aborted { call } => self.parent.confirm_abort(call),
             Request::Ended { call, outcome } => self.parent.end_call(call, outcome),
             // `serve` handles it.
@@ -351,17 +353,11 @@ impl Child {
 
     fn publish(&mut self, request: Publish) {
         let Some(Client::Producer(producer)) = self.clients.get(request.client) else {
-            return self.parent.reply(request.id, Err(PublishError::Closed.into()));
+            return self.parent.refuse(request.id, PublishError::Closed.into());
         };
         self.reply_later(request.id, async move {
             let outcomes = producer.publish_batch(request.into_messages()).await;
-            let results = outcomes.into_iter().map(|outcome| match outcome {
-                Ok(Published { shard, stream_key, id, entry_id }) => {
-                    json!({ "shard": shard, "streamKey": stream_key, "id": id, "entryId": entry_id })
-                }
-                Err(error) => json!(Failure::from(error)),
-            });
-            Ok(results.collect())
+            Ok(outcomes.into_iter().map(PublishResult::from).collect::<Vec<_>>())
         });
     }
 
@@ -373,16 +369,16 @@ impl Child {
 
     fn call_group(&mut self, id: u64, client: u64, key: Vec<u8>, operation: Operation) {
         let Some(Client::Group(group)) = self.clients.get(client) else {
-            return self.parent.reply(id, Err(Failure::new("ClosedError", "the group client is closed")));
+            return self.parent.refuse(id, Failure::new("ClosedError", "the group client is closed"));
         };
         self.reply_later(id, async move { Ok(operation.run(&group, &key).await?) });
     }
 
     /// Polls `result` once before it returns, because a producer writes in the order of the first polls.
-    fn reply_later(
+    fn reply_later<V: Serialize>(
         &mut self,
         id: u64,
-        result: impl Future<Output = Result<Value, Failure>> + Send + 'static,
+        result: impl Future<Output = Result<V, Failure>> + Send + 'static,
     ) {
         let parent = Arc::clone(&self.parent);
         let mut replying = Box::pin(async move { parent.reply(id, result.await) });

@@ -1,20 +1,20 @@
 //! Writes to the parent, and keeps track of its running handlers.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use rsc_client::consumer::{BoxError, Declined, Interrupted, Message};
-use serde_json::Value;
-use tokio::io::{AsyncWrite, AsyncWriteExt, BufWriter};
-use tokio::sync::{mpsc, oneshot};
+use serde::Serialize;
+use tokio::io::{AsyncWrite, AsyncWriteExt};
+use tokio::sync::{Notify, oneshot};
 
 use super::frames::{Delivery, Event, Failure, Outcome};
 
 /// Some runtimes cannot decode a line of 512 MiB.
 const MAX_LINE_BYTES: usize = 500 << 20;
-const WRITE_BUFFER_BYTES: usize = 64 << 10;
 /// A parent that has answered none of this many pings is frozen. Counting them leaves out the time for which this
 /// process was stopped too.
 const MAX_UNANSWERED_PINGS: u32 = 20;
@@ -25,13 +25,20 @@ pub(super) type Output = Box<dyn AsyncWrite + Send + Unpin>;
 pub(super) struct Parent {
     /// See [`Hello::name`](super::frames::Hello::name).
     pub(super) name: String,
-    /// It holds at most two lines for each running call and one for each open request. The consumers
-    /// limit the former, and the parent the latter.
-    lines: mpsc::UnboundedSender<Vec<u8>>,
+    outbox: Arc<Outbox>,
     /// `None` once the parent has ended.
     calls: Mutex<Option<HashMap<u64, CallSenders>>>,
     next_call: AtomicU64,
     pings: Mutex<Pings>,
+}
+
+/// The lines that wait to be written.
+#[derive(Default)]
+struct Outbox {
+    /// It holds at most two lines for each running call and one for each open request. The consumers
+    /// limit the former, and the parent the latter.
+    lines: Mutex<Vec<u8>>,
+    has_lines: Notify,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -72,11 +79,10 @@ pub(super) struct Call {
 
 impl Parent {
     pub(super) fn new(name: String, output: Output) -> Self {
-        let (lines, queue) = mpsc::unbounded_channel();
-        // A write fails only when the parent has ended, which the reader notices too.
-        tokio::spawn(write_lines(output, queue));
+        let outbox = Arc::new(Outbox::default());
+        tokio::spawn(Arc::clone(&outbox).write_to(output));
         let calls = Mutex::new(Some(HashMap::new()));
-        Parent { name, lines, calls, next_call: AtomicU64::new(0), pings: Mutex::default() }
+        Parent { name, outbox, calls, next_call: AtomicU64::new(0), pings: Mutex::default() }
     }
 
     pub(super) fn is_frozen(&self) -> bool {
@@ -102,8 +108,13 @@ impl Parent {
         }
     }
 
-    pub(super) fn reply(&self, id: u64, result: Result<Value, Failure>) {
-        self.send(&Event::Reply { id, value: result.as_ref().ok(), failure: result.as_ref().err() });
+    pub(super) fn reply(&self, id: u64, result: Result<impl Serialize, Failure>) {
+        let reply = Event::Reply { id, value: result.as_ref().ok(), failure: result.as_ref().err() };
+        let _ = self.outbox.push(&reply, usize::MAX);
+    }
+
+    pub(super) fn refuse(&self, id: u64, failure: Failure) {
+        self.reply(id, Err::<(), _>(failure));
     }
 
     /// Starts the handler of the consumer `client`.
@@ -119,20 +130,15 @@ impl Parent {
         let last_pong = self.pings.lock().last_pong;
         let start_by =
             last_pong.zip(messages.first()).map(|(pong, first)| pong.start_by(first.lease_remaining()));
-        let line = serde_json::to_vec(&Event::Call { call: id, client, deliveries, start_by })?;
-        if line.len() > MAX_LINE_BYTES {
-            return Err(format!(
-                "the message has {} bytes as JSON, which is too large for {}",
-                line.len(),
-                self.name
-            )
-            .into());
-        }
+        let event: Event<'_> = Event::Call { call: id, client, deliveries, start_by };
+        let mut calls = self.calls.lock();
+        let calls = calls.as_mut().ok_or(Declined)?;
+        self.outbox.push(&event, MAX_LINE_BYTES).map_err(|TooLong { bytes }| {
+            format!("the message has {bytes} bytes as JSON, which is too large for {}", self.name)
+        })?;
         let (aborted_sender, aborted) = oneshot::channel();
         let (ended_sender, ended) = oneshot::channel();
-        let senders = CallSenders { aborted: Some(aborted_sender), ended: ended_sender };
-        self.calls.lock().as_mut().ok_or(Declined)?.insert(id, senders);
-        let _ = self.lines.send(line);
+        calls.insert(id, CallSenders { aborted: Some(aborted_sender), ended: ended_sender });
         Ok(Call { id, aborted, ended })
     }
 
@@ -165,24 +171,42 @@ impl Parent {
     }
 
     fn send(&self, event: &Event<'_>) {
-        if let Ok(line) = serde_json::to_vec(event) {
-            let _ = self.lines.send(line);
-        }
+        let _ = self.outbox.push(event, usize::MAX);
     }
 }
 
-async fn write_lines(output: Output, mut queue: mpsc::UnboundedReceiver<Vec<u8>>) -> std::io::Result<()> {
-    let mut output = BufWriter::with_capacity(WRITE_BUFFER_BYTES, output);
-    while let Some(line) = queue.recv().await {
-        output.write_all(&line).await?;
-        output.write_all(b"\n").await?;
-        if queue.is_empty() {
+/// The length of a line that exceeds its limit.
+struct TooLong {
+    bytes: usize,
+}
+
+impl Outbox {
+    /// Adds the line of an event, unless it has more than `max_bytes`.
+    fn push(&self, event: &Event<'_, impl Serialize>, max_bytes: usize) -> Result<(), TooLong> {
+        let mut lines = self.lines.lock();
+        let start = lines.len();
+        if start == 0 {
+            self.has_lines.notify_one();
+        }
+        // It cannot fail: memory takes every write, and the keys of all maps are text.
+        let _ = serde_json::to_writer(&mut *lines, event);
+        let bytes = lines.len() - start;
+        if bytes > max_bytes {
+            lines.truncate(start);
+            return Err(TooLong { bytes });
+        }
+        lines.push(b'\n');
+        Ok(())
+    }
+
+    async fn write_to(self: Arc<Self>, mut output: Output) {
+        loop {
+            self.has_lines.notified().await;
             // The workers that are ready add their lines meanwhile, so that they share one write.
             tokio::task::yield_now().await;
-        }
-        if queue.is_empty() {
-            output.flush().await?;
+            let lines = std::mem::take(&mut *self.lines.lock());
+            // A write fails only when the parent has ended, which the reader notices too.
+            let _ = output.write_all(&lines).await;
         }
     }
-    Ok(())
 }
