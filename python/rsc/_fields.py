@@ -17,7 +17,7 @@ Fields: TypeAlias = Mapping[Any, Value] | Sequence[tuple[Raw, Value]] | Iterator
 
 Strings are stored as UTF-8. Mappings, lists, tuples, numbers and booleans are stored as JSON.
 """
-EncodedFields: TypeAlias = list[tuple[bytes, bytes]]
+EncodedFields: TypeAlias = Sequence[tuple[bytes, bytes]]
 
 # See "Message envelope" in the protocol. A test compares these with the Rust client's names.
 RESERVED_NAMES = frozenset(
@@ -65,13 +65,19 @@ def encode_content(data: object, fields: object) -> EncodedFields:
     pairs = [] if fields is None else _encode_fields(fields)
     if data is NO_DATA:
         return pairs
+    data_field = encode_data(data)
+    if pairs and any(name == _DATA_NAME for name, _ in pairs):
+        raise InvalidMessageError("pass either data or a field named 'data', not both")
+    return [data_field, *pairs]
+
+
+def encode_data(data: object) -> tuple[bytes, bytes]:
+    """Returns the name and the value of the field `data`."""
     if isinstance(data, _BYTES_TYPES):
         error = check.wrong_type("data", "a value that JSON can express", data)
         error.add_note("hint: to store bytes as they are, pass fields={'name': value}")
         raise error
-    if pairs and any(name == _DATA_NAME for name, _ in pairs):
-        raise InvalidMessageError("pass either data or a field named 'data', not both")
-    return [(_DATA_NAME, _json.encode(DATA_FIELD, data)), *pairs]
+    return _DATA_NAME, _json.encode(DATA_FIELD, data)
 
 
 def _encode_fields(fields: object) -> EncodedFields:

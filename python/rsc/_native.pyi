@@ -1,6 +1,6 @@
 """The Rust layer. No function blocks. In a forked child, inherited objects raise `ForkError`."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from datetime import datetime
 from types import GenericAlias
 from typing import Any, Generic, Self, TypeVar, final
@@ -197,7 +197,7 @@ class Producer:
     def started(self) -> Operation[bool]: ...
     def publish(
         self,
-        messages: list[tuple[bytes, list[tuple[bytes, bytes]]]],
+        messages: list[tuple[bytes, Sequence[tuple[bytes, bytes]]]],
         traceparent: str | None,
         tracestate: str | None,
     ) -> Operation[list[tuple[int, str, str, str] | PublishError]]: ...

@@ -8,7 +8,7 @@ from . import _bridge, _native, _tracing
 from . import _checks as check
 from ._checks import Duration, Path
 from ._client import Client
-from ._fields import NO_DATA, EncodedFields, Fields, Key, encode_content, encode_key
+from ._fields import NO_DATA, EncodedFields, Fields, Key, encode_content, encode_data, encode_key
 from ._message import Message
 from ._settings import Credentials, RedisSettings, Urls, connection, native_options
 from .errors import BatchPublishError, ForkError, ProducerClosedError, PublishError
@@ -272,7 +272,8 @@ def _encode(message: object) -> _Encoded:
     if isinstance(message, Message):
         return encode_key(message.key), encode_content(NO_DATA, message.fields)
     key, data = check.pair("each message", message)
-    return encode_key(key), encode_content(data, None)
+    # Unlike a list, a tuple of bytes is not visited again by the garbage collector.
+    return encode_key(key), (encode_data(data),)
 
 
 def _single(outcomes: _Outcomes) -> Published:
@@ -284,12 +285,12 @@ def _single(outcomes: _Outcomes) -> Published:
 
 def _all(outcomes: _Outcomes) -> list[Published]:
     _bridge.flush_metrics()
-    results = [it if isinstance(it, PublishError) else Published(*it) for it in outcomes]
-    published = [it for it in results if isinstance(it, Published)]
-    if failed := [it for it in results if isinstance(it, PublishError)]:
-        error = BatchPublishError(f"{len(failed)} of {len(results)} messages failed: {failed[0]}")
-        error.results = results
-        error.is_retryable = all(it.is_retryable for it in failed)
-        error.may_be_published = bool(published) or any(it.may_be_published for it in failed)
-        raise error from failed[0]
-    return published
+    published = [Published(*it) for it in outcomes if isinstance(it, tuple)]
+    if len(published) == len(outcomes):
+        return published
+    failed = [it for it in outcomes if isinstance(it, PublishError)]
+    error = BatchPublishError(f"{len(failed)} of {len(outcomes)} messages failed: {failed[0]}")
+    error.results = [it if isinstance(it, PublishError) else Published(*it) for it in outcomes]
+    error.is_retryable = all(it.is_retryable for it in failed)
+    error.may_be_published = bool(published) or any(it.may_be_published for it in failed)
+    raise error from failed[0]
