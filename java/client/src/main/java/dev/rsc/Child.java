@@ -3,7 +3,6 @@ package dev.rsc;
 import static java.nio.charset.StandardCharsets.UTF_8;
 
 import com.fasterxml.jackson.databind.JsonNode;
-import com.fasterxml.jackson.databind.MappingIterator;
 import java.io.IOException;
 import java.nio.file.Path;
 import java.time.Duration;
@@ -38,6 +37,13 @@ final class Child {
         void run() throws IOException, InterruptedException;
     }
 
+    /** A request that waits for its reply. */
+    private record Request<T>(Wire.ValueReader<T> reader, CompletableFuture<T> reply) {
+        void complete(Wire.Event event) throws IOException {
+            reply.complete(reader.read(event.parseValue()));
+        }
+    }
+
     final Log log = new Log();
     private final Process process;
     private final Optional<WillSocket> wills;
@@ -46,7 +52,7 @@ final class Child {
     private final LineQueue lines = new LineQueue();
 
     private final AtomicLong lastId = new AtomicLong();
-    private final Map<Long, CompletableFuture<JsonNode>> requests = new ConcurrentHashMap<>();
+    private final Map<Long, Request<?>> requests = new ConcurrentHashMap<>();
     private final Map<Long, RscConsumer.Receiver> receivers = new ConcurrentHashMap<>();
     private final Map<Long, Call> calls = new ConcurrentHashMap<>();
     private final long helloId = nextId();
@@ -153,10 +159,14 @@ final class Child {
     }
 
     CompletableFuture<JsonNode> request(long id, String type, Map<String, ?> body) {
+        return request(id, type, body, Wire::readTree);
+    }
+
+    <T> CompletableFuture<T> request(long id, String type, Map<String, ?> body, Wire.ValueReader<T> reader) {
         var withId = new HashMap<String, Object>(body);
         withId.put("id", id);
-        var reply = new CompletableFuture<JsonNode>();
-        requests.put(id, reply);
+        var reply = new CompletableFuture<T>();
+        requests.put(id, new Request<>(reader, reply));
         reply.whenComplete((value, error) -> requests.remove(id));
         send(type, withId);
         if (hasFailed()) {
@@ -264,9 +274,9 @@ final class Child {
     }
 
     private void readEvents() throws IOException, InterruptedException {
-        MappingIterator<Wire.Event> events = Wire.JSON.readerFor(Wire.Event.class).readValues(process.getInputStream());
-        while (!hasFailed() && events.hasNextValue()) {
-            var event = events.nextValue();
+        var json = Wire.JSON.createParser(process.getInputStream());
+        while (!hasFailed() && json.nextToken() != null) {
+            var event = Wire.Event.read(json);
             silentSeconds.set(0);
             switch (event.type()) {
                 case "reply" -> complete(event);
@@ -280,16 +290,16 @@ final class Child {
     }
 
     private void complete(Wire.Event reply) throws IOException {
-        var error = reply.failure().isNull() ? null : Wire.toException(reply.failure());
+        var error = reply.failure();
         var request = requests.get(reply.id());
         if (reply.id() == helloId && error != null) {
             fail(error);
         } else if (reply.id() == helloId && wills.isPresent()) {
             wills.get().accept();
         } else if (request != null && error != null) {
-            request.completeExceptionally(error);
+            request.reply().completeExceptionally(error);
         } else if (request != null) {
-            request.complete(reply.value());
+            request.complete(reply);
         }
     }
 
@@ -355,7 +365,7 @@ final class Child {
         }
         SHARED.values().remove(this);
         for (var request : requests.values()) {
-            request.completeExceptionally(failure);
+            request.reply().completeExceptionally(failure);
         }
         hasEndedDependents = true;
     }

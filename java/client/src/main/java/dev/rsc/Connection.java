@@ -91,10 +91,14 @@ final class Connection implements AutoCloseable {
 
     /** Sends a request of this client, for which {@link #close} waits. */
     CompletableFuture<JsonNode> request(String requestType, Map<String, ?> body) {
+        return request(requestType, body, Wire::readTree);
+    }
+
+    <T> CompletableFuture<T> request(String requestType, Map<String, ?> body, Wire.ValueReader<T> reader) {
         var current = open();
         var withClient = new HashMap<String, Object>(body);
         withClient.put("client", current.id());
-        var reply = current.child().request(requestType, withClient);
+        var reply = current.child().request(current.child().nextId(), requestType, withClient, reader);
         pending.add(reply);
         return reply.whenComplete((value, error) -> pending.remove(reply));
     }

@@ -4,6 +4,7 @@ import static java.nio.charset.StandardCharsets.UTF_8;
 
 import com.fasterxml.jackson.databind.JsonNode;
 import java.io.IOException;
+import java.io.UncheckedIOException;
 import java.lang.reflect.Type;
 import java.time.Instant;
 import java.util.List;
@@ -13,7 +14,6 @@ import java.util.OptionalLong;
 import java.util.TreeMap;
 import java.util.concurrent.atomic.AtomicLong;
 import java.util.function.Supplier;
-import java.util.stream.Stream;
 
 /**
  * A message that a handler receives. It belongs to the handler's thread, apart from {@link #isCancelled}.
@@ -52,9 +52,14 @@ public final class Message<T> {
 
     /** Converts a reply that lists dead letters. */
     static <T> List<Message<T>> listOf(JsonNode deliveries, Codec codec, Class<T> type) {
-        return Stream.of(Wire.JSON.convertValue(deliveries, Wire.Delivery[].class))
-                .map(delivery -> new Message<T>(delivery, codec, type, () -> null))
-                .toList();
+        try (var json = deliveries.traverse()) {
+            json.nextToken();
+            return Wire.Delivery.readList(json).stream()
+                    .map(delivery -> new Message<T>(delivery, codec, type, () -> null))
+                    .toList();
+        } catch (IOException error) {
+            throw new UncheckedIOException(error);
+        }
     }
 
     /** Returns the key as UTF-8 text. It is empty if the message has none. */

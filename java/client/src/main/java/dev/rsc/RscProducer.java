@@ -1,16 +1,10 @@
 package dev.rsc;
 
-import com.fasterxml.jackson.databind.JsonNode;
-import java.io.IOException;
 import java.time.Duration;
-import java.util.ArrayList;
 import java.util.Collections;
-import java.util.HashMap;
-import java.util.LinkedHashMap;
 import java.util.List;
 import java.util.Map;
 import java.util.Objects;
-import java.util.Optional;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.Executor;
 import java.util.concurrent.ForkJoinPool;
@@ -26,10 +20,6 @@ import java.util.function.Supplier;
 public final class RscProducer implements AutoCloseable {
     /** The child holds about this much of a producer's messages, and at least one call. Other calls wait. */
     private static final int WINDOW_BYTES = 16 << 20;
-    /** The child's memory for a message, in addition to its content. */
-    private static final int MESSAGE_OVERHEAD = 2_048;
-
-    private static final long MAX_CALL_BYTES = 1 << 30;
     /** Runs the stages that an application adds to a future, which must not delay the child's lines. */
     private static final Executor CALLBACKS = new ForkJoinPool(
             Math.max(2, Runtime.getRuntime().availableProcessors()),
@@ -152,33 +142,14 @@ public final class RscProducer implements AutoCloseable {
     }
 
     private CompletableFuture<List<BatchPublishException.Result>> send(List<OutgoingMessage> messages) {
-        var encoded = new ArrayList<Object>();
-        long bytes = 0;
-        for (var message : messages) {
-            var fields = new ArrayList<Object>();
-            for (var field : fieldsOf(message).entrySet()) {
-                fields.add(List.of(field.getKey(), new Wire.Bytes(field.getValue())));
-                bytes += field.getKey().length() + field.getValue().length;
-            }
-            encoded.add(Map.of("key", new Wire.Bytes(message.key), "fields", fields));
-            bytes += message.key.length + MESSAGE_OVERHEAD;
-        }
-        if (bytes > MAX_CALL_BYTES) {
-            throw new InvalidMessageException(
-                    "nothing was published: one call takes 1 GiB or 500,000 messages at most");
-        }
-        var body = new HashMap<String, Object>(Map.of("messages", encoded));
-        traceContextOf(messages).ifPresent(trace -> {
-            body.put("traceparent", trace.traceparent());
-            body.put("tracestate", trace.tracestate());
-        });
-
-        var permits = (int) Math.min(bytes, WINDOW_BYTES);
+        var call = new PublishCall(messages, codec);
+        var count = call.size();
+        var permits = (int) Math.min(call.bytes(), WINDOW_BYTES);
         window.acquireUninterruptibly(permits);
         try {
-            return connection.request("publish", body).handle((reply, error) -> {
+            return connection.request("publish", call.body(), PublishCall::readResults).handle((results, error) -> {
                 window.release(permits);
-                return error == null ? resultsOf(reply) : failAll(encoded.size(), error.getCause());
+                return error == null ? results : failAll(count, error.getCause());
             });
         } catch (RscException | IllegalStateException notConnected) {
             window.release(permits);
@@ -187,46 +158,6 @@ public final class RscProducer implements AutoCloseable {
             window.release(permits);
             throw notSent;
         }
-    }
-
-    private Map<String, byte[]> fieldsOf(OutgoingMessage message) {
-        var fields = new LinkedHashMap<String, byte[]>();
-        try {
-            if (message.payload instanceof byte[] bytes) {
-                fields.put("data", bytes);
-            } else if (message.payload != null) {
-                fields.put("data", codec.encode(message.payload));
-            }
-        } catch (IOException | RuntimeException error) {
-            // The codec's own text may quote the payload.
-            var reason = error instanceof ConfigException ? error.getMessage() : error.getClass().getSimpleName();
-            var invalid = new InvalidMessageException("nothing was published: failed to encode a payload of %s: %s"
-                    .formatted(message.payload.getClass(), reason));
-            invalid.initCause(error);
-            throw invalid;
-        }
-        fields.putAll(message.fields);
-        return fields;
-    }
-
-    private static Optional<TraceContext> traceContextOf(List<OutgoingMessage> messages) {
-        var contexts = messages.stream().map(message -> Optional.ofNullable(message.traceContext)).distinct().toList();
-        if (contexts.size() > 1) {
-            throw new InvalidMessageException("nothing was published: the messages have different trace contexts");
-        }
-        return contexts.isEmpty() ? Optional.empty() : contexts.get(0);
-    }
-
-    private static List<BatchPublishException.Result> resultsOf(JsonNode reply) {
-        var results = new ArrayList<BatchPublishException.Result>();
-        for (var result : reply) {
-            if (result.has("class")) {
-                results.add(new BatchPublishException.Result(null, (PublishException) Wire.toException(result)));
-            } else {
-                results.add(new BatchPublishException.Result(Wire.JSON.convertValue(result, Published.class), null));
-            }
-        }
-        return results;
     }
 
     private static List<BatchPublishException.Result> failAll(int messages, Throwable cause) {
