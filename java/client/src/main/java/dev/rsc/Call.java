@@ -13,6 +13,7 @@ import org.slf4j.MDC;
 
 /** One call of a handler, from its line until its thread has left the handler. */
 final class Call implements Runnable {
+    static final String DONE = "done";
     static final Map<String, Long> NOT_STARTED = Map.of("declined", 0L);
 
     /** A message is declined for this long while an abandoned call still runs its key. */
@@ -89,7 +90,7 @@ final class Call implements Runnable {
     }
 
     private Object attempt() {
-        if (ABANDONED.stream().anyMatch(this::overlaps)) {
+        if (!ABANDONED.isEmpty() && ABANDONED.stream().anyMatch(this::overlaps)) {
             return KEY_IS_TAKEN;
         }
         if (!begin()) {
@@ -97,7 +98,7 @@ final class Call implements Runnable {
         }
         try {
             receiver.handler().handle(this);
-            return "done";
+            return DONE;
         } catch (Throwable error) {
             return outcomeOf(error);
         } finally {

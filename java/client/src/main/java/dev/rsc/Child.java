@@ -204,10 +204,18 @@ final class Child {
     /** Reports the end of a call, after which its key may go on. */
     void endCall(Call call, Object outcome) {
         // `close` must follow the outcomes, and must not wait for a call that has sent its own.
-        send("ended", Map.of("call", call.id, "outcome", outcome));
+        sendOutcome(call.id, outcome);
         calls.remove(call.id);
         if (clients == 0 || hasFailed()) {
             closeIfUnused();
+        }
+    }
+
+    private void sendOutcome(long call, Object outcome) {
+        if (!Call.DONE.equals(outcome)) {
+            send("ended", Map.of("call", call, "outcome", outcome));
+        } else if (!hasFailed()) {
+            lines.add(Wire.encodeSuccess(call));
         }
     }
 
@@ -306,7 +314,7 @@ final class Child {
     private void startCall(Wire.Event event) {
         var receiver = receivers.get(event.client());
         if (receiver == null) {
-            send("ended", Map.of("call", event.call(), "outcome", Call.NOT_STARTED));
+            sendOutcome(event.call(), Call.NOT_STARTED);
             return;
         }
         var call = new Call(this, receiver, event);

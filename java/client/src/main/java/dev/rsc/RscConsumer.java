@@ -44,7 +44,8 @@ public final class RscConsumer implements AutoCloseable {
     }
 
     /** What a {@link Call} needs of its consumer. */
-    record Receiver(String stream, String group, boolean isInShardOrder, HandlerThreads threads, CallHandler handler) {}
+    record Receiver(
+            String stream, String group, boolean isInShardOrder, HandlerThreads<Call> threads, CallHandler handler) {}
 
     private final Child child;
     private final long id;
@@ -329,7 +330,7 @@ public final class RscConsumer implements AutoCloseable {
             var settings = settings();
             var request = new HashMap<String, Object>(Map.of("group", group, "settings", settings.encode()));
             request.put("batches", batches);
-            var threads = new HandlerThreads(stream, threadFactory);
+            var threads = new HandlerThreads<Call>(stream, threadFactory, Call::fail);
             var consumer = new RscConsumer(Child.acquire(settings.program()));
             consumer.join(request, new Receiver(stream, group, isInShardOrder, threads, decoding), hasShutdownHook);
             return consumer;

@@ -200,6 +200,11 @@ final class Wire {
         }
     }
 
+    /** Returns the line that ends a successful call. */
+    static byte[] encodeSuccess(long call) {
+        return ("{\"ended\":{\"call\":" + call + ",\"outcome\":\"done\"}}\n").getBytes(UTF_8);
+    }
+
     /** Encodes a key or a field. Replacing a character would make different keys equal. */
     static byte[] utf8(String text) {
         var bytes = text.getBytes(UTF_8);
