@@ -141,12 +141,12 @@ public final class RscConsumer implements AutoCloseable {
     }
 
     private void release(Receiver receiver) {
+        receiver.threads().shutdown();
         if (isReleased) {
             return;
         }
         isReleased = true;
         child.release();
-        receiver.threads().shutdown();
         try {
             Runtime.getRuntime().removeShutdownHook(shutdownHook);
         } catch (IllegalStateException shuttingDown) {
