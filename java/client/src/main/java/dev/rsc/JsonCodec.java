@@ -4,6 +4,7 @@ import com.fasterxml.jackson.core.JsonProcessingException;
 import com.fasterxml.jackson.databind.DeserializationFeature;
 import com.fasterxml.jackson.databind.JsonMappingException;
 import com.fasterxml.jackson.databind.ObjectMapper;
+import com.fasterxml.jackson.databind.ObjectReader;
 import com.fasterxml.jackson.databind.SerializationFeature;
 import com.fasterxml.jackson.databind.exc.InvalidDefinitionException;
 import com.fasterxml.jackson.databind.exc.MismatchedInputException;
@@ -13,6 +14,7 @@ import java.io.IOException;
 import java.lang.reflect.Type;
 import java.util.Map;
 import java.util.Objects;
+import java.util.concurrent.ConcurrentHashMap;
 import java.util.stream.Collectors;
 
 /** Stores payloads as JSON, which the clients of the other languages read and write too. It is the default. */
@@ -20,6 +22,8 @@ public final class JsonCodec implements Codec {
     static final JsonCodec DEFAULT = new JsonCodec();
 
     private final ObjectMapper mapper;
+    /** It has one reader for each of the application's payload types. */
+    private final Map<Type, ObjectReader> readers = new ConcurrentHashMap<>();
 
     /** Ignores unknown properties, and writes times in ISO 8601. */
     public JsonCodec() {
@@ -42,13 +46,15 @@ public final class JsonCodec implements Codec {
     @Override
     public Object decode(byte[] data, Type type) throws IOException {
         try {
-            return mapper.readerFor(mapper.constructType(type))
-                    .with(DeserializationFeature.FAIL_ON_TRAILING_TOKENS)
-                    .readValue(data);
+            return readers.computeIfAbsent(type, this::createReader).readValue(data);
         } catch (JsonMappingException error) {
             var place = error.getPath().isEmpty() ? "the top level" : pathOf(error);
             throw new DecodeException(error.getClass().getSimpleName() + " at " + place + detailOf(error), error);
         }
+    }
+
+    private ObjectReader createReader(Type type) {
+        return mapper.readerFor(mapper.constructType(type)).with(DeserializationFeature.FAIL_ON_TRAILING_TOKENS);
     }
 
     /** A map's keys are part of the payload. */

@@ -200,9 +200,10 @@ final class Wire {
         }
     }
 
-    /** Returns the line that ends a successful call. */
+    /** Returns the line that ends a successful call. The operator {@code +} would be slow in a new JVM. */
     static byte[] encodeSuccess(long call) {
-        return ("{\"ended\":{\"call\":" + call + ",\"outcome\":\"done\"}}\n").getBytes(UTF_8);
+        var line = new StringBuilder("{\"ended\":{\"call\":").append(call).append(",\"outcome\":\"done\"}}\n");
+        return line.toString().getBytes(UTF_8);
     }
 
     /** Encodes a key or a field. Replacing a character would make different keys equal. */
