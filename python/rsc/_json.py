@@ -7,7 +7,6 @@ import dataclasses
 import enum
 import functools
 import json
-from _json import encode_basestring, make_encoder
 from collections.abc import Mapping
 from datetime import date, time, timedelta
 from decimal import Decimal
@@ -51,27 +50,16 @@ def _simplify(value: object) -> object:
     raise TypeError(f"{type(value).__name__} has no JSON form")
 
 
-def _to_text(value: object) -> str:
-    """Calls the encoder behind `json.dumps`, whose wrappers take longer than a small document."""
-    encoder = make_encoder(
-        {},  # The containers that are being written, to detect a cycle.
-        _simplify,
-        encode_basestring,  # It leaves other characters than ASCII as they are.
-        None,  # indent
-        ":",
-        ",",
-        False,  # sort_keys
-        False,  # skipkeys
-        False,  # allow_nan
-    )
-    return "".join(encoder(value, 0))
+_encoder = json.JSONEncoder(
+    ensure_ascii=False, allow_nan=False, separators=(",", ":"), default=_simplify
+)
 
 
 def encode(field: object, value: object) -> bytes:
     """Returns the document to store in `field`, or raises `TypeError` or `InvalidMessageError`."""
     try:
         # This turns a lone surrogate into its JSON escape.
-        return _to_text(value).encode(errors="backslashreplace")
+        return _encoder.encode(value).encode(errors="backslashreplace")
     except (TypeError, ValueError, RecursionError) as error:
         kind = TypeError if isinstance(error, TypeError) else InvalidMessageError
         raise kind(f"failed to encode field {field!r} as JSON: {error}") from error
