@@ -109,8 +109,7 @@ impl Parent {
     }
 
     pub(super) fn reply(&self, id: u64, result: Result<impl Serialize, Failure>) {
-        let reply = Event::Reply { id, value: result.as_ref().ok(), failure: result.as_ref().err() };
-        let _ = self.outbox.push(&reply, usize::MAX);
+        self.outbox.push(&Event::Reply { id, value: result.as_ref().ok(), failure: result.as_ref().err() });
     }
 
     pub(super) fn refuse(&self, id: u64, failure: Failure) {
@@ -133,7 +132,7 @@ impl Parent {
         let event: Event<'_> = Event::Call { call: id, client, deliveries, start_by };
         let mut calls = self.calls.lock();
         let calls = calls.as_mut().ok_or(Declined)?;
-        self.outbox.push(&event, MAX_LINE_BYTES).map_err(|TooLong { bytes }| {
+        self.outbox.push_at_most(&event, MAX_LINE_BYTES).map_err(|TooLong { bytes }| {
             format!("the message has {bytes} bytes as JSON, which is too large for {}", self.name)
         })?;
         let (aborted_sender, aborted) = oneshot::channel();
@@ -171,7 +170,7 @@ impl Parent {
     }
 
     fn send(&self, event: &Event<'_>) {
-        let _ = self.outbox.push(event, usize::MAX);
+        self.outbox.push(event);
     }
 }
 
@@ -181,8 +180,13 @@ struct TooLong {
 }
 
 impl Outbox {
+    /// Adds the line of an event, however long it is.
+    fn push(&self, event: &Event<'_, impl Serialize>) {
+        let _ = self.push_at_most(event, usize::MAX);
+    }
+
     /// Adds the line of an event, unless it has more than `max_bytes`.
-    fn push(&self, event: &Event<'_, impl Serialize>, max_bytes: usize) -> Result<(), TooLong> {
+    fn push_at_most(&self, event: &Event<'_, impl Serialize>, max_bytes: usize) -> Result<(), TooLong> {
         let mut lines = self.lines.lock();
         let start = lines.len();
         if start == 0 {
