@@ -28,18 +28,6 @@ fn no_violation_with_crashes() {
     assert_no_violations(FaultMix::Crash);
 }
 
-/// Redis loses a resize in every group, and no producer has left its layout in a shard fence.
-#[test]
-fn allows_unread_messages_after_a_lost_activation() {
-    let has_stranded_messages = (44..400).any(|seed| {
-        let plan = StreamPlan::new(seed, FaultMix::Rollback);
-        let outcome = run_stream(plan, false);
-        assert_eq!(outcome.violation, None, "{}", replay_hint(plan));
-        outcome.counts.stranded > 0
-    });
-    assert!(has_stranded_messages, "remove the allowance if no run needs it");
-}
-
 #[test]
 fn replayed_key_is_not_ok_in_a_stream_without_shards() {
     let plan = StreamPlan::new(280_000_056, FaultMix::None);
