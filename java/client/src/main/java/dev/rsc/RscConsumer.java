@@ -275,7 +275,10 @@ public final class RscConsumer implements AutoCloseable {
             return setDuration("commandTimeout", duration);
         }
 
-        /** Sets the source of the handlers' threads, such as {@code Thread.ofVirtual().factory()}. */
+        /**
+         * Sets the source of the handlers' threads, such as {@code Thread.ofVirtual().factory()}. Each thread that
+         * starts must run its task, because no further one is started until then.
+         */
         public Builder threadFactory(ThreadFactory factory) {
             threadFactory = factory;
             return this;
