@@ -102,7 +102,8 @@ fuzz: ## Fuzz metadata and HTTP requests with libFuzzer (FUZZ inputs per test)
 bench: redis ## Measure message throughput and heartbeat cost (BENCH_SECONDS, BENCH_PROFILE, BASELINE=COMMIT)
 	scripts/bench
 
-compare: redis ## Run one application on rsc, groupmq and FastStream (BENCH_PROFILE, BUILD, ARGS='--rounds 1')
+compare: ## Run one application on rsc, Kafka, groupmq and FastStream (BENCH_PROFILE, BUILD, ARGS='--language java')
+	scripts/install-tools bench
 	scripts/compare $(ARGS)
 
 container-test: ## Build and test the container image; needs podman and root

@@ -1,5 +1,5 @@
 // The application in Node, on rsc or groupmq. trial.py describes its input and output.
-// Usage: node application.mjs rsc|groupmq publish|consume PACKAGE_DIRECTORY
+// Usage: node application.mjs rsc|groupmq PACKAGE_DIRECTORY publish|flood|consume
 
 import { writeSync } from "node:fs";
 import { createRequire } from "node:module";
@@ -10,18 +10,20 @@ const CONCURRENCY = Number(process.env.CONCURRENCY);
 const TENANT_SEPARATOR = process.env.TENANT_SEPARATOR;
 const PROGRESS_EVERY = 1_000;
 
-const [system, role, directory] = process.argv.slice(2);
+const [system, directory, role] = process.argv.slice(2);
 const require = createRequire(`${directory}/`);
 const report = (...event) => writeSync(1, `${JSON.stringify(event)}\n`);
+// Date.now has only milliseconds.
+const now = () => (performance.timeOrigin + performance.now()) / 1000;
 let handled = 0;
 
 async function handle({ seconds, fails, sentAt }) {
-  const startedAt = sentAt && Date.now() / 1000;
+  const startedAt = sentAt && now();
   if (seconds) await sleep(seconds * 1000);
   if (fails) throw new Error("this release cannot handle the order");
   if (sentAt) report("probe", sentAt, startedAt);
   handled += 1;
-  if (handled === 1 || handled % PROGRESS_EVERY === 0) report("progress", handled, Date.now() / 1000);
+  if (handled === 1 || handled % PROGRESS_EVERY === 0) report("progress", handled, now());
 }
 
 function rsc() {
@@ -32,7 +34,7 @@ function rsc() {
   if (TENANT_SEPARATOR) options.tenantSeparator = TENANT_SEPARATOR;
   const consumer = new Consumer("orders", "billing", options);
   return {
-    publish: (key, order) => producer.publish(key, order),
+    publish: (batch) => producer.publishBatch(batch.map(([key, data]) => ({ key, data }))),
     consume: () => consumer.run((message) => handle(message.data)),
   };
 }
@@ -52,7 +54,7 @@ async function groupmq() {
   });
   const options = { queue, concurrency: CONCURRENCY, stalledInterval: 10_000, stalledGracePeriod: 0 };
   return {
-    publish: (key, order) => queue.add({ groupId: key, data: order }),
+    publish: (batch) => Promise.all(batch.map(([groupId, data]) => queue.add({ groupId, data }))),
     consume: () => new Worker({ ...options, handler: (job) => handle(job.data) }).run(),
   };
 }
@@ -62,7 +64,12 @@ if (role === "consume") {
   await client.consume();
 } else {
   for await (const line of createInterface(process.stdin)) {
-    await Promise.all(JSON.parse(line).map(([key, order]) => client.publish(key, order)));
+    const batch = JSON.parse(line);
+    await client.publish(batch);
+    for (let published = batch.length; role === "flood"; published += batch.length) {
+      report("progress", published, now());
+      await client.publish(batch);
+    }
   }
   process.exit();
 }

@@ -1,6 +1,6 @@
 """The application in Python, on rsc or FastStream. trial.py describes its input and output.
 
-Usage: python application.py rsc|faststream publish|consume
+Usage: python application.py rsc|faststream publish|flood|consume
 """
 
 import asyncio
@@ -9,6 +9,7 @@ import json
 import os
 import sys
 import time
+from collections.abc import Awaitable, Callable
 
 CONCURRENCY = int(os.environ["CONCURRENCY"])
 TENANT_SEPARATOR = os.environ["TENANT_SEPARATOR"]
@@ -36,13 +37,23 @@ async def handle(order: dict) -> None:
         report("progress", handled, time.time())
 
 
+async def publish_input(role: str, publish: Callable[[list], Awaitable[object]]) -> None:
+    for line in sys.stdin:
+        batch = list(map(tuple, json.loads(line)))
+        await publish(batch)
+        published = len(batch)
+        while role == "flood":
+            report("progress", published, time.time())
+            await publish(batch)
+            published += len(batch)
+
+
 async def run_rsc(role: str) -> None:
     import rsc
 
-    if role == "publish":
+    if role != "consume":
         async with rsc.AsyncProducer("orders") as producer:
-            for line in sys.stdin:
-                await producer.publish_batch(map(tuple, json.loads(line)))
+            await publish_input(role, producer.publish_batch)
         return
     options: dict[str, object] = {"concurrency": CONCURRENCY}
     # The package of an older commit may lack this option.
@@ -60,13 +71,16 @@ async def run_faststream(role: str) -> None:
     # By default, it logs two lines for each message.
     broker = RedisBroker(os.environ["RSC_REDIS_URL"], logger=None)
     redis = await broker.connect()
-    if role == "publish":
-        for line in sys.stdin:
-            async with redis.pipeline(transaction=False) as pipeline:
-                # FastStream has no keys on Redis.
-                for _key, order in json.loads(line):
-                    await broker.publish(order, stream="orders", pipeline=pipeline)
-                await pipeline.execute()
+
+    async def publish(batch: list) -> None:
+        async with redis.pipeline(transaction=False) as pipeline:
+            # FastStream has no keys on Redis.
+            for _key, order in batch:
+                await broker.publish(order, stream="orders", pipeline=pipeline)
+            await pipeline.execute()
+
+    if role != "consume":
+        await publish_input(role, publish)
         return
     # A group that FastStream creates would skip the backlog.
     with contextlib.suppress(ResponseError):

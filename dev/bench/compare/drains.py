@@ -17,7 +17,8 @@ def main() -> None:
     builds = [build.resolve() for build in parser.parse_args().builds]
     lines = ["| Client | Build | Messages per second | Of the last |", "| --- | --- | ---: | ---: |"]
     for client, contender_for in CLIENTS.items():
-        contenders = [replace(contender_for(build), name=build.name) for build in builds]
+        contenders = [contender_for(build) for build in builds]
+        contenders = [replace(each, name=f"{each.name}, {each.build}") for each in contenders]
         rates = SCENARIOS["drain"].measure_rates(contenders, ROUNDS)
         for build, rate in zip(builds, rates):
             lines.append(f"| {client} | {build.name} | {rate:,.0f} | {rate / rates[-1]:.0%} |")

@@ -1,4 +1,4 @@
-"""Runs the processes of one application, with a Redis and a coordinator of their own.
+"""Runs the processes of one application, with a Redis or a Kafka topic of their own.
 
 A publisher reads lines from its standard input. Each is a JSON list of `[key, order]`. An order
 tells the handler to take `seconds`, and whether it then `fails`. One with `sentAt` is a *probe*: a
@@ -7,6 +7,9 @@ message of a healthy key, whose wait is measured.
 A worker prints `["probe", sentAt, startedAt]` when it has handled a probe, and
 `["progress", count, time]` after its first success and every thousandth. Times are Unix seconds.
 It takes its options from the variables `CONCURRENCY` and `TENANT_SEPARATOR`.
+
+A publisher in the role `flood` publishes its first line again and again, and prints its progress
+after each confirmation.
 """
 
 import contextlib
@@ -23,54 +26,68 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
+import processes
+from broker import Broker
+from classpaths import JAVA, NO_LOG, compile_program
 from rsc.testing import Deployment
 
 HERE = Path(__file__).resolve().parent
-JAVA_BUILD = HERE.parents[2] / "java/client/target"
-SHARDS = 12
-PUBLISH_BATCH = 500
 PUBLISH_TIMEOUT = 120
 POLL_INTERVAL = 0.05
 
 Message = tuple[str, dict[str, object]]
+Command = tuple[str | Path, ...]
 
 
 @dataclass(frozen=True)
 class Contender:
+    # Ours start with "rsc".
     name: str
-    # The first argument of the application.
-    system: str
+    # It gets the role as its last argument.
+    command: Command
     # A directory from scripts/build-clients.
     build: Path
-    # Where the Node application finds its packages. `None` selects the Python application.
-    node_packages: Path | None = None
     concurrency: int = 64
+    # For Kafka, the partitions.
+    shards: int = 12
     # Empty for a consumer without tenants.
     tenant_separator: str = ""
-    # Whether the worker is the one in Java, which only reports its progress.
-    consumes_in_java: bool = False
+    # `None` for a contender on Redis.
+    broker: Broker | None = None
 
-    def command(self, role: str) -> list[str | Path]:
-        if self.consumes_in_java and role == "consume":
-            parts = (str(JAVA_BUILD / part) for part in ("classes", "test-classes", "dependency/*"))
-            return ["java", "-cp", ":".join(parts), "dev.rsc.BenchmarkWorker"]
-        if self.node_packages:
-            return ["node", HERE / "application.mjs", self.system, role, self.node_packages]
-        return [sys.executable, HERE / "application.py", self.system, role]
+
+def is_ours(contender_name: str) -> bool:
+    return contender_name.startswith("rsc")
+
+
+def java_command(main_class: str, libraries: list[Path], work: Path) -> Command:
+    return (*JAVA, NO_LOG, "-cp", compile_program(main_class, libraries, work), main_class)
+
+
+def rsc_in_java(build: Path, work: Path) -> Contender:
+    libraries = [build / "java/classes", build / "java/dependency/*"]
+    return Contender("rsc, Java", java_command("OnRsc", libraries, work), build)
 
 
 def rsc_in_node(build: Path) -> Contender:
-    return Contender("rsc, Node", "rsc", build, build / "node")
+    return Contender("rsc, Node", ("node", HERE / "application.mjs", "rsc", build / "node"), build)
 
 
 def rsc_in_python(build: Path) -> Contender:
-    return Contender("rsc, Python", "rsc", build)
+    return Contender("rsc, Python", (sys.executable, HERE / "application.py", "rsc"), build)
+
+
+@dataclass(frozen=True)
+class Servers:
+    # The variables with which an application finds them.
+    variables: dict[str, str]
+    pids: set[int]
 
 
 class Application:
     """A publisher or a worker."""
 
-    def __init__(self, command: list[str | Path], environment: dict[str, str]) -> None:
+    def __init__(self, command: Command, environment: dict[str, str]) -> None:
         # When each probe's successful call started, by the time at which the probe was sent.
         self.probes: dict[float, float] = {}
         # When each count of successes was reached.
@@ -93,18 +110,20 @@ class Application:
             kind, subject, moment = json.loads(line)
             events[kind].setdefault(subject, moment)
 
-    def publish(self, messages: list[Message]) -> None:
-        for first in range(0, len(messages), PUBLISH_BATCH):
-            line = json.dumps(messages[first : first + PUBLISH_BATCH])
-            try:
-                print(line, file=self._process.stdin, flush=True)
-            except BrokenPipeError:
-                raise self._failure() from None
+    def publish(self, batch: list[Message]) -> None:
+        try:
+            print(json.dumps(batch), file=self._process.stdin, flush=True)
+        except BrokenPipeError:
+            raise self._failure() from None
 
     def finish_publishing(self) -> None:
         self._process.stdin.close()
         if self._process.wait(PUBLISH_TIMEOUT) != 0:
             raise self._failure()
+
+    def peak_mebibytes(self) -> float:
+        """Includes the child processes."""
+        return processes.peak_mebibytes(processes.family(self._process.pid))
 
     def check(self) -> None:
         """Raises if the process has failed by itself, so that this is not taken for a long wait."""
@@ -127,13 +146,13 @@ class Application:
 class Trial:
     """One run of one scenario."""
 
-    def __init__(self, contender: Contender, deployment: Deployment) -> None:
+    def __init__(self, contender: Contender, servers: Servers) -> None:
+        self.servers = servers
         self.applications: list[Application] = []
         self._contender = contender
         self._environment = {
             **{name: value for name, value in os.environ.items() if not name.startswith("RSC_")},
-            "RSC_COORDINATOR": deployment.coordinator_url,
-            "RSC_REDIS_URL": deployment.redis_url,
+            **servers.variables,
             "PATH": f"{contender.build}:{os.environ['PATH']}",
             "PYTHONPATH": str(contender.build / "python"),
             "CONCURRENCY": str(contender.concurrency),
@@ -141,13 +160,14 @@ class Trial:
         }
 
     def start(self, role: str) -> Application:
-        application = Application(self._contender.command(role), self._environment)
+        application = Application((*self._contender.command, role), self._environment)
         self.applications.append(application)
         return application
 
-    def publish(self, messages: list[Message]) -> None:
+    def publish(self, messages: list[Message], batch_size: int) -> None:
         publisher = self.start("publish")
-        publisher.publish(messages)
+        for first in range(0, len(messages), batch_size):
+            publisher.publish(messages[first : first + batch_size])
         publisher.finish_publishing()
 
     def wait_until(self, condition: Callable[[], object], timeout: float) -> bool:
@@ -163,13 +183,29 @@ class Trial:
 
 
 @contextlib.contextmanager
-def start_trial(contender: Contender) -> Iterator[Trial]:
+def start_servers(contender: Contender) -> Iterator[Servers]:
+    if broker := contender.broker:
+        topic = broker.create_topic(contender.shards)
+        yield Servers({"KAFKA_BROKER": broker.address, "KAFKA_TOPIC": topic}, {broker.pid})
+        return
     # The helper needs the program of its own build, whichever build is measured.
     own_build = Path(inspect.getfile(Deployment)).parents[2]
+    earlier_pids = processes.family(os.getpid())
     with Deployment(rsc=own_build / "rsc") as deployment:
-        if contender.system == "rsc":
-            deployment.create_stream("orders", "billing", shards=SHARDS)
-        trial = Trial(contender, deployment)
+        pids = processes.family(os.getpid()) - earlier_pids
+        if is_ours(contender.name):
+            deployment.create_stream("orders", "billing", shards=contender.shards)
+        else:
+            # The other libraries do not use the coordinator.
+            pids = {pid for pid in pids if processes.status(pid)["Name"] != "rsc"}
+        urls = {"RSC_COORDINATOR": deployment.coordinator_url, "RSC_REDIS_URL": deployment.redis_url}
+        yield Servers(urls, pids)
+
+
+@contextlib.contextmanager
+def start_trial(contender: Contender) -> Iterator[Trial]:
+    with start_servers(contender) as servers:
+        trial = Trial(contender, servers)
         try:
             yield trial
         finally:
