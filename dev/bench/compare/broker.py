@@ -66,7 +66,9 @@ def start_broker(work: Path) -> Iterator[Broker]:
     address, controller = free_addresses()
     with tempfile.TemporaryDirectory() as directory, (work / "broker.log").open("w") as log:
         config = Path(directory, "server.properties")
-        config.write_text(CONFIG.format(address=address, controller=controller, directory=directory))
+        config.write_text(
+            CONFIG.format(address=address, controller=controller, directory=directory)
+        )
         storage = ["kafka.tools.StorageTool", "format", "--cluster-id", CLUSTER_ID]
         subprocess.run([*java, *storage, "--config", config], stdout=log, check=True)
         with subprocess.Popen([*java, "kafka.Kafka", config], stdout=log, stderr=log) as process:

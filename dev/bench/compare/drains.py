@@ -15,7 +15,10 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("builds", type=Path, nargs="+", help="from scripts/build-clients")
     builds = [build.resolve() for build in parser.parse_args().builds]
-    lines = ["| Client | Build | Messages per second | Of the last |", "| --- | --- | ---: | ---: |"]
+    lines = [
+        "| Client | Build | Messages per second | Of the last |",
+        "| --- | --- | ---: | ---: |",
+    ]
     for client, contender_for in CLIENTS.items():
         contenders = [contender_for(build) for build in builds]
         contenders = [replace(each, name=f"{each.name}, {each.build}") for each in contenders]

@@ -124,11 +124,13 @@ def table(columns: list[str], results: dict[Figure, dict[str, float]]) -> str:
 
 
 def ratio_table(samples: list[Sample], ours: str, theirs: str) -> str:
-    """Divides the rates of the same round, because the machine's speed can change between rounds."""
+    """Divides the rates of the same round, because the machine's speed can change."""
     rows = [[f"Rate of {ours}, as a share of {theirs}'s", "Median", "Each round"]]
     for figure, results in by_figure(samples).items():
         if figure.is_rate and ours in results:
-            ratios = [our / their for our, their in zip(results[ours], results[theirs])]
+            ratios = [
+                our / their for our, their in zip(results[ours], results[theirs], strict=True)
+            ]
             rounds = ", ".join(f"{ratio:.0%}" for ratio in ratios)
             rows.append([figure.title, f"{statistics.median(ratios):.0%}", rounds])
     return markdown(rows) if rows[1:] else ""

@@ -61,7 +61,9 @@ def rate_of(trial: Trial, application: Application, messages: int, max_time: flo
     return {RATE: (last - first) / (progress[last] - progress[first])}
 
 
-def measure_rate(trial: Trial, messages: list[Message], max_time: float = MAX_DRAIN_TIME) -> Results:
+def measure_rate(
+    trial: Trial, messages: list[Message], max_time: float = MAX_DRAIN_TIME
+) -> Results:
     """Returns the rate at which a new worker handles a backlog."""
     trial.publish(messages, BATCH_SIZE)
     return rate_of(trial, trial.start("consume"), len(messages), max_time)
@@ -96,18 +98,13 @@ class HealthyKeys:
             caused = executor.submit(trouble)
             probes += self.send_for(PROBING_TIME)
             caused.result()
-        self._trial.wait_until(lambda: max(map(self._started_at, probes)) < math.inf, MAX_WAIT)
+        self._wait_until_handled(probes, MAX_WAIT)
         return probes
 
     def waits(self, probes: list[float]) -> list[float]:
         """Returns the time from sending each probe to the start of its successful call."""
         waits = (self._started_at(sent_at) - sent_at for sent_at in probes)
         return [wait if wait <= MAX_WAIT else math.inf for wait in waits]
-
-    def _warm_up(self) -> bool:
-        """Sends probes, and returns whether every worker has promptly handled some."""
-        probes = self.send_for(1)
-        return all(any(probe in worker.probes for probe in probes) for worker in self.workers)
 
     def send_for(self, duration: float) -> list[float]:
         probes = []
@@ -122,6 +119,17 @@ class HealthyKeys:
             self._publisher.publish([(self.keys[sent_at], order)])
             probes.append(sent_at)
         return probes
+
+    def _warm_up(self) -> bool:
+        """Sends probes, and returns whether every worker has promptly handled some."""
+        probes = self.send_for(1)
+        are_ready = all(any(probe in worker.probes for probe in probes) for worker in self.workers)
+        # Otherwise the probes from a slow start would delay the measured ones.
+        self._wait_until_handled(probes, START_TIMEOUT)
+        return are_ready
+
+    def _wait_until_handled(self, probes: list[float], timeout: float) -> None:
+        self._trial.wait_until(lambda: max(map(self._started_at, probes)) < math.inf, timeout)
 
     def _started_at(self, sent_at: float) -> float:
         return min(worker.probes.get(sent_at, math.inf) for worker in self.workers)

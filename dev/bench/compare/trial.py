@@ -198,7 +198,10 @@ def start_servers(contender: Contender) -> Iterator[Servers]:
         else:
             # The other libraries do not use the coordinator.
             pids = {pid for pid in pids if processes.status(pid)["Name"] != "rsc"}
-        urls = {"RSC_COORDINATOR": deployment.coordinator_url, "RSC_REDIS_URL": deployment.redis_url}
+        urls = {
+            "RSC_COORDINATOR": deployment.coordinator_url,
+            "RSC_REDIS_URL": deployment.redis_url,
+        }
         yield Servers(urls, pids)
 
 
