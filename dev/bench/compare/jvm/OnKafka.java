@@ -28,7 +28,7 @@ abstract class OnKafka extends Application {
             "group.id", TOPIC + "-billing",
             "auto.offset.reset", "earliest",
             "enable.auto.commit", false,
-            "max.poll.records", Integer.getInteger("poll", 5_000),
+            "max.poll.records", 5_000,
             // A broker accepts no shorter session by default.
             "session.timeout.ms", 6_000,
             "heartbeat.interval.ms", 1_000);

@@ -11,7 +11,8 @@ import org.apache.kafka.common.serialization.StringSerializer;
 /** The application on Confluent's Parallel Consumer, which publishes with Kafka's own producer. */
 final class OnParallelConsumer extends OnKafka {
     // A backlog of busy or failing keys that fills the buffer would hold up all other keys.
-    private static final int BUFFERED_MESSAGES = Integer.getInteger("buffer", 20_000);
+    private static final int BUFFERED_MESSAGES =
+            Integer.parseInt(System.getenv().getOrDefault("MESSAGE_BUFFER_SIZE", "100000"));
 
     public static void main(String[] arguments) throws Exception {
         new OnParallelConsumer().run(arguments[0]);
