@@ -128,7 +128,7 @@ mod long {
         format!("key-{}", number % 500)
     }
 
-    /// Runs `flood` beside a healthy stream, and checks that Redis has refused no command of anybody.
+    /// Runs `flood` beside a healthy stream, and checks that Redis has never been full.
     async fn assert_harmless<T: std::fmt::Debug>(fixture: &Fixture, flood: impl Future<Output = T>) -> T {
         let healthy = fixture.create("healthy").await;
         let _consumer = fixture.consumer("healthy").start(succeed).await.unwrap();

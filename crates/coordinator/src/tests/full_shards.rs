@@ -2,7 +2,7 @@
 
 use rsc_protocol::keys::{dead_letter_key, fence_key, shard_key};
 use rsc_protocol::problems::{Problem, ProblemKind};
-use rsc_store::{RedisMode, RedisStore};
+use rsc_store::{MemoryUsage, NodeMemory, RedisMode, RedisStore};
 use rsc_testkit::RedisCluster;
 
 use crate::monitoring::lag::full_shards::FullShardCheck;
@@ -24,7 +24,10 @@ fn acknowledge_all(server: &RedisServer, key: &str, group: &str) {
 
 /// Sets `maxmemory` so that `percent` of it is used.
 fn fill(server: &RedisServer, percent: u64) {
-    let used_bytes: u64 = server.info("memory").unwrap()["used_memory"].parse().unwrap();
+    let usage = NodeMemory::from_info(&server.query::<String>(&["INFO", "memory"])).usage;
+    let (MemoryUsage::Limited { used_bytes, .. } | MemoryUsage::Unlimited { used_bytes }) = usage else {
+        panic!("Redis hides its memory use");
+    };
     server.exec(&["CONFIG", "SET", "maxmemory", &(used_bytes * 100 / percent).to_string()]);
 }
 

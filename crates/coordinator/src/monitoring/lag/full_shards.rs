@@ -133,7 +133,7 @@ impl Job for FullShardCheck {
     }
 }
 
-/// What this instance knows of a stream without reading Redis.
+/// A stream as the group actors of this instance have last loaded it.
 #[derive(Default)]
 struct KnownStream {
     groups: Vec<GroupKey>,
@@ -343,7 +343,7 @@ fn room_bytes(memory: &NodeMemory, trimmable_bytes: u64) -> Option<u64> {
     Some(max_bytes.saturating_sub(used_bytes).max(max_bytes / 100 * MIN_FREE_PERCENT))
 }
 
-/// What a check has found out about one shard.
+/// The result of a check for one shard.
 enum Verdict {
     /// `node` is the one that is short of memory.
     Full {

@@ -74,7 +74,7 @@ pub fn eviction_problem(node: &str, memory: &NodeMemory) -> Option<Problem> {
     Some(problem)
 }
 
-/// What makes a shard full, with the name of the group that it belongs to.
+/// The reason why a shard is full, with the name of the group that it belongs to.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum FullCause {
     Backlog(String),
