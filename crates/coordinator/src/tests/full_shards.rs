@@ -45,11 +45,15 @@ async fn setup() -> (RedisServer, Coordinator) {
     (server, coordinator)
 }
 
-/// Runs a check that knows nothing of earlier ones, as after a restart.
-async fn check(coordinator: &Coordinator) {
+fn new_check(coordinator: &Coordinator) -> FullShardCheck {
     let memory = MemoryCheck::new(Arc::clone(coordinator.data()));
     let sampler = Arc::clone(&coordinator.sampler);
-    FullShardCheck::new(sampler, memory.subscribe(), memory.trim_finished()).run_once().await;
+    FullShardCheck::new(sampler, memory.subscribe(), memory.trim_finished())
+}
+
+/// Runs a check that knows nothing of earlier ones, as after a restart.
+async fn check(coordinator: &Coordinator) {
+    new_check(coordinator).run_once().await;
 }
 
 fn marked(server: &RedisServer, prefix: &str) -> Vec<u32> {
@@ -216,6 +220,23 @@ fn mark_without_a_measurement_is_cleared_once_it_is_old() {
             check(&coordinator).await;
             assert_eq!(marked(&server, "orders"), [1], "{mark}");
         }
+    });
+}
+
+#[test]
+fn stream_that_is_loaded_after_the_first_check_has_its_marks_cleared_at_once() {
+    with_real_clock(async {
+        let (server, coordinator) = setup().await;
+        let mut check = new_check(&coordinator);
+        check.run_once().await;
+        create_loaded(&coordinator, &key("clicks", "g"), 2).await;
+        server.exec(&["HSET", &fence_key("clicks", 1), "fullAt", "1"]);
+        check.run_once().await;
+        assert_eq!(marked(&server, "clicks"), NO_SHARDS);
+
+        server.exec(&["CONFIG", "RESETSTAT"]);
+        check.run_once().await;
+        assert_eq!(server.call_count("eval"), 0, "no fence is due");
     });
 }
 

@@ -51,7 +51,9 @@ pub(crate) struct FullShardCheck {
     trim_finished: Arc<Notify>,
     /// The shards that had a mark after the last check, by stream prefix.
     marked: BTreeMap<String, ShardSet>,
-    /// When the next check of every fence is due, even if no node is short of memory.
+    /// By stream prefix, the number of fences that have been inspected for marks. The others are due.
+    inspected: BTreeMap<String, u32>,
+    /// When every fence is due again, even if no node is short of memory.
     all_fences_at: Instant,
     /// The time that the reads of the last pass take from `lag.max-reads-per-second`.
     pause: Duration,
@@ -69,13 +71,29 @@ impl FullShardCheck {
             reading,
             trim_finished,
             marked: BTreeMap::new(),
+            inspected: BTreeMap::new(),
             all_fences_at,
             pause: Duration::ZERO,
         }
     }
 
-    fn is_needed(&self, nodes: &MemoryReading) -> bool {
-        nodes.values().any(is_short) || !self.marked.is_empty() || Instant::now() >= self.all_fences_at
+    /// Returns the streams, each with the shards that have a mark or whose fence is due.
+    fn plan(&mut self) -> BTreeMap<String, KnownStream> {
+        let mut streams = known_streams(&self.sampler.catalog.registry);
+        let now = Instant::now();
+        if now >= self.all_fences_at {
+            let fence_count = streams.values().map(|stream| u64::from(stream.shard_count)).sum();
+            self.all_fences_at = now + ALL_FENCES_INTERVAL.max(self.price(fence_count));
+            self.inspected.clear();
+        }
+        for (prefix, stream) in &mut streams {
+            let inspected = self.inspected.get(prefix).copied().unwrap_or(0);
+            stream.maybe_marked.extend(inspected..stream.shard_count);
+        }
+        for (prefix, marked) in &self.marked {
+            streams.entry(prefix.clone()).or_default().maybe_marked.extend(marked.iter());
+        }
+        streams
     }
 
     /// Returns the time that `reads` take from `lag.max-reads-per-second`.
@@ -90,29 +108,19 @@ impl Job for FullShardCheck {
     async fn run_once(&mut self) {
         self.pause = Duration::ZERO;
         self.sampler.full_shards.write().forget_old_findings(Instant::now());
+        let streams = self.plan();
         let Ok(messages) = self.sampler.storage.messages() else { return };
-        if !self.is_needed(&self.reading.borrow()) {
+        let has_fences_to_inspect = streams.values().any(|stream| !stream.maybe_marked.is_empty());
+        let is_needed = |nodes: &MemoryReading| has_fences_to_inspect || nodes.values().any(is_short);
+        if !is_needed(&self.reading.borrow()) {
             return;
         }
         // The shared reading is from before the trimming. The health check reports a failure.
         let Ok(nodes) = messages.memory_by_node().await else { return };
-        if !self.is_needed(&nodes) {
+        if !is_needed(&nodes) {
             return;
         }
 
-        let mut streams = known_streams(&self.sampler.catalog.registry);
-        for (prefix, marked) in std::mem::take(&mut self.marked) {
-            streams.entry(prefix).or_default().maybe_marked = marked;
-        }
-        let now = Instant::now();
-        if now >= self.all_fences_at {
-            let mut fence_count = 0;
-            for stream in streams.values_mut() {
-                stream.maybe_marked.extend(0..stream.shard_count);
-                fence_count += u64::from(stream.shard_count);
-            }
-            self.all_fences_at = now + ALL_FENCES_INTERVAL.max(self.price(fence_count));
-        }
         let measured = Measurement::take(&self.sampler, messages, &nodes, &streams).await;
         let measured = measured.unwrap_or_else(|error| {
             tracing::debug!(%error, "failed to measure the backlogs");
@@ -124,6 +132,8 @@ impl Job for FullShardCheck {
         let marked: Vec<ShardSet> = stream::iter(updates).buffered(MAX_CONCURRENT_READS).collect().await;
 
         self.pause = self.price(measured.cost).min(MAX_PAUSE);
+        self.inspected =
+            streams.iter().map(|(prefix, stream)| (prefix.clone(), stream.shard_count)).collect();
         self.marked = streams.into_keys().zip(marked).filter(|(_, marked)| !marked.is_empty()).collect();
     }
 
