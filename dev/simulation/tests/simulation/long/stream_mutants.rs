@@ -15,47 +15,47 @@ const MAX_SEEDS: usize = 800;
 type Case = (&'static str, &'static str, FaultMix, u64);
 
 const RESIZE_CASES: &[Case] = &[
-    ("RemovedShardsNotDrained", "", NoFaults, 0),
+    ("RemovedShardsNotDrained", "", NoFaults, 1),
     ("ActivatedUnprovisioned", "", NoFaults, 1),
     ("CacheLeaseIgnored", "", NoFaults, 1),
-    ("CountsNotCompared", "", Rollback, 75),
-    ("MissingGroupIsDone", "", NoFaults, 28),
-    ("GroupCreatedDuringMigration", "", NoFaults, 63),
-    ("LagInsteadOfRange", "", NoFaults, 2),
-    ("DanglingEntriesCounted", "", Crash, 39),
-    ("DeletedWithoutCheck", "", NoFaults, 456),
-    ("StaleDrainCheckUsed", "", NoFaults, 11),
-    ("MissingMetadataIgnored", "", Rollback, 55),
+    ("CountsNotCompared", "", Rollback, 66),
+    ("MissingGroupIsDone", "", NoFaults, 4),
+    ("GroupCreatedDuringMigration", "", NoFaults, 3),
+    ("LagInsteadOfRange", "", NoFaults, 1),
+    ("DanglingEntriesCounted", "", Crash, 11),
+    ("DeletedWithoutCheck", "", NoFaults, 247),
+    ("StaleDrainCheckUsed", "", NoFaults, 3),
+    ("MissingMetadataIgnored", "", Rollback, 31),
 ];
 
 const ROUTING_LEASE_CASES: &[Case] = &[
-    ("RoutingFromMemory", "", Network, 52),
-    ("ProducerLeaseFromReceipt", "", Network, 269),
-    ("PublishedAfterLease", "", Network, 154),
-    ("LateDeletion", "", Network, 112),
-    ("NoPublishMargin", "", Network, 2_162),
+    ("RoutingFromMemory", "", Network, 42),
+    ("ProducerLeaseFromReceipt", "", Network, 215),
+    ("PublishedAfterLease", "", Network, 20),
+    ("LateDeletion", "", Network, 343),
+    ("NoPublishMargin", "", Network, 58),
 ];
 
 const KEY_ORDER_CASES: &[Case] = &[
     ("OlderLayoutAppended", "key-order", NoFaults, 2),
-    ("FencesNotRaised", "key-order", NoFaults, 6),
-    ("PreviousFenceNotRaised", "key-order", Crash, 2),
+    ("FencesNotRaised", "key-order", NoFaults, 21),
+    ("PreviousFenceNotRaised", "key-order", Crash, 7),
     ("RejectedSentLast", "key-order", NoFaults, 2),
     ("RemovedShardsNotMeasured", "key-order", NoFaults, 7),
-    ("SeekKeepsWatermark", "key-order", NoFaults, 3),
+    ("SeekKeepsWatermark", "key-order", NoFaults, 8),
     ("WatermarkIgnored", "key-order", NoFaults, 3),
-    ("WaitingMessagesBuffered", "watermark-rises", NoFaults, 471),
+    ("WaitingMessagesBuffered", "watermark-rises", NoFaults, 119),
 ];
 
 const HELD_KEY_CASES: &[Case] = &[
-    ("UndeliveredNotWalked", "key-order", NoFaults, 7),
-    ("CursorReadAgain", "key-order", NoFaults, 6),
-    ("FenceReadAfterWalk", "key-order", NoFaults, 6),
-    ("ScanLimitIgnored", "key-order", NoFaults, 7),
-    ("NewestEpochHeld", "key-order", NoFaults, 14),
+    ("UndeliveredNotWalked", "key-order", NoFaults, 3),
+    ("CursorReadAgain", "key-order", NoFaults, 3),
+    ("FenceReadAfterWalk", "key-order", NoFaults, 3),
+    ("ScanLimitIgnored", "key-order", NoFaults, 14),
+    ("NewestEpochHeld", "key-order", NoFaults, 3),
     ("EpochAdoptedFirst", "watermarks-match", NoFaults, 3),
     ("AbsentHeldKeysKept", "watermarks-match", NoFaults, 3),
-    ("HeldKeysKnownByVersion", "watermarks-match", Rollback, 149),
+    ("HeldKeysKnownByVersion", "watermarks-match", Rollback, 3),
 ];
 
 const LARGE_RUN_CASES: &[Case] = &[("FewKeysHeld", "other-keys-finish", NoFaults, 992)];
@@ -63,31 +63,31 @@ const LARGE_RUN_CASES: &[Case] = &[("FewKeysHeld", "other-keys-finish", NoFaults
 const RETAINED_KEY_CASES: &[Case] = &[
     ("RecordsIgnored", "one-handler", Network, 1_001),
     ("ExpiryIgnoresStamp", "one-handler", NoFaults, 1_010),
-    ("WillFreesAnyRecord", "one-handler", NoFaults, 1_034),
-    ("RecordLeaseFromReply", "one-handler", Network, 1_071),
-    ("KeyFreedBeforeClaim", "key-order", Network, 1_003),
-    ("ReleasedBeforeStore", "one-handler", Network, 1_051),
-    ("SeekIgnoresRecords", "seek-when-free", NoFaults, 1_011),
+    ("WillFreesAnyRecord", "one-handler", NoFaults, 1_004),
+    ("RecordLeaseFromReply", "one-handler", Network, 1_079),
+    ("KeyFreedBeforeClaim", "key-order", Network, 1_005),
+    ("ReleasedBeforeStore", "one-handler", Network, 1_001),
+    ("SeekIgnoresRecords", "seek-when-free", NoFaults, 1_019),
 ];
 
 const CONSUMER_CASES: &[Case] = &[
     ("LateReadIgnored", "key-order", Network, 1_005),
-    ("LostWritesIgnored", "newest-last", Crash, 1_009),
-    ("UnansweredAckForgotten", "handled-once", Network, 1_007),
+    ("LostWritesIgnored", "newest-last", Crash, 1_050),
+    ("UnansweredAckForgotten", "handled-once", Network, 1_001),
     ("CrashCountsAsFailure", "crash-loop-ends", Crash, 1_008),
-    ("NoDrainDeadline", "drain-ends", NoFaults, 1_157),
-    ("OverdueKeyFreed", "overdue-key-waits", NoFaults, 1_009),
-    ("SkipsLaterMessages", "handled-before-acknowledged", NoFaults, 1_000),
-    ("SkipsRunningMessage", "skip-waits", NoFaults, 1_026),
-    ("CancelsOtherKeys", "cancel-has-cause", NoFaults, 1_010),
-    ("CancelledSuccessCounts", "handled-before-acknowledged", NoFaults, 1_015),
+    ("NoDrainDeadline", "drain-ends", NoFaults, 1_046),
+    ("OverdueKeyFreed", "overdue-key-waits", NoFaults, 1_001),
+    ("SkipsLaterMessages", "handled-before-acknowledged", NoFaults, 1_003),
+    ("SkipsRunningMessage", "skip-waits", NoFaults, 1_005),
+    ("CancelsOtherKeys", "cancel-has-cause", NoFaults, 1_001),
+    ("CancelledSuccessCounts", "handled-before-acknowledged", NoFaults, 1_005),
     ("CancelIgnored", "cancel-is-followed", NoFaults, 1_005),
-    ("UnlistedKeysNotReported", "waiting-key-is-not-ok", NoFaults, 1_000),
+    ("UnlistedKeysNotReported", "waiting-key-is-not-ok", NoFaults, 1_013),
 ];
 
 const SKIP_CASES: &[Case] = &[
     ("SkipEndsBeforeBuffering", "skip-is-kept", NoFaults, 901),
-    ("ReleasedKeyIgnoresSkip", "skip-is-kept", NoFaults, 902),
+    ("ReleasedKeyIgnoresSkip", "skip-is-kept", NoFaults, 901),
 ];
 
 /// Asserts that each mutant violates its invariant in one of the runs that are `is_suitable`.
