@@ -51,6 +51,8 @@ async function groupmq() {
     reserveScanLimit: 100,
     // The default of 3 would drop the messages of a bad release.
     maxAttempts: 1_000,
+    // Elsewhere, waiting for a batch would add to the measured latency.
+    autoBatch: role === "flood" && { size: 100, maxWaitMs: 10 },
   });
   const options = { queue, concurrency: CONCURRENCY, stalledInterval: 10_000, stalledGracePeriod: 0 };
   return {

@@ -42,6 +42,9 @@ class Broker:
         self._set_up(topic, partitions, "create")
         return topic
 
+    def delete_topic(self, topic: str) -> None:
+        self._set_up(topic, 0, "delete")
+
     def warm_up(self) -> None:
         self._set_up("warm-up", WARM_UP_PARTITIONS, "warm-up")
 

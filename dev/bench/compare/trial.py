@@ -187,6 +187,8 @@ def start_servers(contender: Contender) -> Iterator[Servers]:
     if broker := contender.broker:
         topic = broker.create_topic(contender.shards)
         yield Servers({"KAFKA_BROKER": broker.address, "KAFKA_TOPIC": topic}, {broker.pid})
+        # Its partitions would slow the broker in later trials, each of which gets a new Redis.
+        broker.delete_topic(topic)
         return
     # The helper needs the program of its own build, whichever build is measured.
     own_build = Path(inspect.getfile(Deployment)).parents[2]

@@ -10,7 +10,7 @@ import org.apache.kafka.clients.producer.ProducerRecord;
 import org.apache.kafka.common.serialization.StringDeserializer;
 import org.apache.kafka.common.serialization.StringSerializer;
 
-/** Usage: {@code BrokerSetup ADDRESS TOPIC PARTITIONS create|warm-up}. */
+/** Usage: {@code BrokerSetup ADDRESS TOPIC PARTITIONS create|warm-up|delete}. */
 final class BrokerSetup {
     private static final Duration WARM_UP_TIME = Duration.ofSeconds(15);
     private static final int WARM_UP_BATCH = 100;
@@ -21,7 +21,11 @@ final class BrokerSetup {
         var address = arguments[0];
         var topic = new NewTopic(arguments[1], Integer.parseInt(arguments[2]), (short) 1);
         try (var admin = Admin.create(Map.of("bootstrap.servers", address))) {
-            admin.createTopics(List.of(topic)).all().get();
+            if (arguments[3].equals("delete")) {
+                admin.deleteTopics(List.of(topic.name())).all().get();
+            } else {
+                admin.createTopics(List.of(topic)).all().get();
+            }
         }
         if (arguments[3].equals("warm-up")) {
             warmUp(address, topic.name());
