@@ -28,6 +28,14 @@ fn no_violation_with_crashes() {
     assert_no_violations(FaultMix::Crash);
 }
 
+/// Redis loses a resize in every group, and no producer has left its layout in a shard fence.
+#[test]
+fn allows_unread_messages_after_a_lost_activation() {
+    let outcome = run_stream(StreamPlan::new(282_000_603, FaultMix::Rollback), false);
+    assert_eq!(outcome.violation, None);
+    assert!(outcome.counts.stranded > 0, "choose a seed that still strands messages");
+}
+
 #[test]
 fn replayed_key_is_not_ok_in_a_stream_without_shards() {
     let plan = StreamPlan::new(280_000_056, FaultMix::None);
