@@ -22,6 +22,7 @@ use tokio::time::Instant;
 use super::memory_holders::{self, Contents, GroupBacklog, RetentionKind, Usage};
 use super::sampler::Sampler;
 use crate::data::DataOperations;
+use crate::data::retention::pressure::is_short;
 use crate::monitoring::problems::memory::{
     eviction_problem, percent_used, problem_of_group, shortage_problem,
 };
@@ -185,7 +186,8 @@ impl Sampler {
             findings.extend(eviction_finding(node, memory));
             let outgrowing_bytes = self.outgrowing_bytes(messages, node, memory).await;
             // Full shards keep a node below the share at which it would be reported.
-            let would_fill = outgrowing_bytes.is_some() || self.full_shards.read().includes_node(node);
+            let has_full_shards = is_short(memory) && self.full_shards.read().includes_node(node);
+            let would_fill = outgrowing_bytes.is_some() || has_full_shards;
             let predicted = would_fill.then_some(MemoryCondition::Filling);
             let Some(condition) = shortage(memory, rejected_at.contains_key(node)).or(predicted) else {
                 continue;
