@@ -261,7 +261,8 @@ fn list_key(redis: &RedisServer, mailbox: &str, row: &str) {
 
 async fn reports_filling_redis(browser: &mut Browser) {
     let redis = RedisServer::start();
-    let daemon = Daemon::redis(&redis).long_lease().set("lag", "sample-interval", "200ms").start();
+    let daemon = Daemon::redis(&redis).long_lease().set("lag", "sample-interval", "200ms");
+    let daemon = daemon.set("lag", "stall-timeout", "5m").start();
     let set_limit = async |request: &str| {
         if request != "fill" {
             return redis.exec(&Vec::from_iter(request.split(' ')));

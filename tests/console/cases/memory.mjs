@@ -19,6 +19,7 @@ export default async function ({ page, url, ask, until }) {
   await ask("CONFIG SET maxmemory 1gb");
   await page.goto(`${url}/console#/`);
   await until("the warning ends", async () => /Total lag/.test(await page.locator(".verdict").innerText()) && (await panel.innerText()) === "");
+  await until("the shard no longer counts as full", async () => !/degraded/.test(await page.locator(".verdict").innerText()));
   await ask("CONFIG SET maxmemory-policy allkeys-lru");
   await until("the policy is named", async () => /may evict messages.*allkeys-lru/s.test(await panel.innerText()));
   assert.equal(await page.locator(".verdict").getAttribute("data-kind"), "busy");
