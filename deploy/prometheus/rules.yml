@@ -38,14 +38,23 @@ groups:
           summary: No coordinator can read from Redis
           description: They cannot renew leases, grant shards or export group metrics. Consumers stop when their leases expire.
           runbook_url: docs/runbooks/coordinator-unreachable.md#redis-is-unreachable
+      # With a stream and a group, only their shards are full, which is no outage and silences nothing else.
+      # A shard is often full for only a few seconds at a time, and publishing fails each time.
       - alert: RscRedisFull
-        expr: max(rsc_redis_out_of_memory) == 1
+        expr: |
+          max(rsc_redis_out_of_memory) == 1
+          or (
+            max by (stream, group) (max_over_time(rsc_group_problem{kind="SHARD_FULL"}[3m]))
+            unless on () max_over_time(rsc_redis_out_of_memory[3m]) == 1
+          )
         for: 15s
         labels:
           severity: critical
         annotations:
-          summary: Redis has reached its memory limit
-          description: Nothing can be published, so handlers that publish are stuck too. Run rsc health to see the largest streams, or raise maxmemory.
+          summary: >-
+            {{ if $labels.stream }}{{ $labels.stream }} refuses new messages, because {{ $labels.group }} would
+            fill Redis{{ else }}Redis has reached its memory limit{{ end }}
+          description: Publishing fails, also in handlers. Run rsc health to see what takes the memory, or raise maxmemory.
           runbook_url: docs/runbooks/redis-full.md
       - alert: RscRedisCommandsRejected
         expr: |
@@ -53,7 +62,7 @@ groups:
             rate(rsc_store_commit_total{outcome="not_applied"}[1m]) > 0
             or rate(rsc_store_lock_total{outcome=~"rejected|unexpected"}[1m]) > 0
           )
-          unless on () max_over_time(ALERTS{alertname=~"RscRedisUnreachable|RscRedisFull", alertstate="firing"}[5m])
+          unless on () max_over_time(ALERTS{alertname=~"RscRedisUnreachable|RscRedisFull", stream="", alertstate="firing"}[5m])
         for: 45s
         labels:
           severity: critical
@@ -64,7 +73,7 @@ groups:
 
       # Present during an outage that has paged, and while clients recover from it.
       - record: rsc:outage
-        expr: max(max_over_time(ALERTS{alertname=~"RscDown|RscRedisUnreachable|RscRedisFull|RscRedisCommandsRejected", alertstate="firing"}[5m]))
+        expr: max(max_over_time(ALERTS{alertname=~"RscDown|RscRedisUnreachable|RscRedisFull|RscRedisCommandsRejected", stream="", alertstate="firing"}[5m]))
       # The same without a full Redis, in which consumers keep working. It is often their backlog that fills it.
       - record: rsc:consumer_outage
         expr: max(max_over_time(ALERTS{alertname=~"RscDown|RscRedisUnreachable|RscRedisCommandsRejected", alertstate="firing"}[5m]))
@@ -77,19 +86,6 @@ groups:
             rsc_group_problem
             or (max_over_time(rsc_group_problem[1m]) and on () max(rsc_group_metrics_complete) == 0)
           )
-
-      # A shard is often full for only a few seconds at a time, and publishing fails each time.
-      - alert: RscShardsFull
-        expr: |
-          max by (stream, group) (max_over_time(rsc_group_problem{kind="SHARD_FULL"}[1m]))
-          unless on () rsc:outage
-        keep_firing_for: 2m
-        labels:
-          severity: critical
-        annotations:
-          summary: '{{ $labels.stream }} refuses new messages, because {{ $labels.group }} would fill Redis'
-          description: Other streams still work. Run rsc describe to see the shards, and whether the cause is a backlog or dead letters.
-          runbook_url: docs/runbooks/redis-full.md
 
       # A warning, because a stuck group and a full Redis each page by themselves. Once firing, it
       # lasts down to 85%, so that a node at the threshold does not fire it again and again.
@@ -449,7 +445,7 @@ groups:
             rate(rsc_client_producer_failed_total{reason!~"closed|too_large|invalid_data|no_fields|out_of_memory"}[1m]) > 0
             or (
               rate(rsc_client_producer_failed_total{reason="out_of_memory"}[1m]) > 0
-              unless on (stream) ALERTS{alertname="RscShardsFull"}
+              unless on (stream) ALERTS{alertname="RscRedisFull"}
             )
             or rsc_client_command_missing{role="producer"} == 1
           )

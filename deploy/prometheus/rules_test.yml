@@ -289,14 +289,17 @@ tests:
         values: '_x8 1 stale _x2 1 stale _x2 1 stale _x2 1 stale'
       - { series: 'rsc_client_producer_failed_total{instance="app-1",stream="orders",reason="out_of_memory"}', values: '0x7 0+15x13 195x120' }
     promql_expr_test:
-      - expr: count(ALERTS{alertname="RscShardsFull", alertstate="firing", stream="orders", group="billing"})
-        eval_time: 2m15s
+      - expr: count(ALERTS{alertname="RscRedisFull", alertstate="firing", stream="orders", group="billing"})
+        eval_time: 2m30s
         exp_samples:
           - { labels: '{}', value: 1 }
+      - expr: max_over_time(rsc:outage[1h])
+        eval_time: 45m
+        exp_samples: []
       - expr: *fired
         eval_time: 45m
         exp_samples:
-          - { labels: '{alertname="RscShardsFull"}', value: 1 }
+          - { labels: '{alertname="RscRedisFull"}', value: 1 }
   # One node of a cluster gets an allkeys-* policy.
   - interval: 15s
     input_series:
