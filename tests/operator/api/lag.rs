@@ -369,7 +369,7 @@ async fn reports_stalled_scale_in_and_late_messages() {
     let accepted = stream.scale_with(2, &json!({})).await;
     let expected =
         "waits for group \"legacy\", which is unmanaged, to finish 250 unprocessed messages in shard 2";
-    assert!(accepted.warnings[0].contains(expected), "{accepted:?}");
+    assert!(accepted.warnings.iter().any(|warning| warning.contains(expected)), "{accepted:?}");
     let stalled = problem(&api, stream.group(), Kind::ResizeBlocked).await;
     assert!(stalled.detail.contains("\"legacy\" is not draining shard 2"), "{stalled:?}");
     run(&redis, "XGROUP DESTROY orders:2 legacy").await;

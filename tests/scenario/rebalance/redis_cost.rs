@@ -165,8 +165,8 @@ async fn idle_groups_are_only_polled() {
     let mut before = Usage::of(&redis).await;
     wait_until("the index was polled ten times without any script", async || {
         let now = Usage::of(&redis).await;
-        if now.calls.get("evalsha") != before.calls.get("evalsha") {
-            // The shard fences are checked every 5 s, so measure between two checks.
+        if ["evalsha", "eval"].into_iter().any(|script| now.calls.get(script) != before.calls.get(script)) {
+            // The shard fences are checked every 5 s, and their marks every 10 s. Measure between two checks.
             before = now;
             return false;
         }
