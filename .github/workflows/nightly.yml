@@ -17,7 +17,7 @@ jobs:
       - uses: actions/checkout@v5.0.0
         with:
           persist-credentials: false
-      - uses: mamba-org/setup-micromamba@v2.0.5
+      - uses: mamba-org/setup-micromamba@v3.2.1
         with:
           micromamba-version: 2.9.0-0
           init-shell: none
@@ -49,7 +49,7 @@ jobs:
       - uses: actions/checkout@v5.0.0
         with:
           persist-credentials: false
-      - uses: mamba-org/setup-micromamba@v2.0.5
+      - uses: mamba-org/setup-micromamba@v3.2.1
         with:
           micromamba-version: 2.9.0-0
           init-shell: none
@@ -87,7 +87,7 @@ jobs:
       - uses: actions/checkout@v5.0.0
         with:
           persist-credentials: false
-      - uses: mamba-org/setup-micromamba@v2.0.5
+      - uses: mamba-org/setup-micromamba@v3.2.1
         with:
           micromamba-version: 2.9.0-0
           init-shell: none
@@ -109,7 +109,7 @@ jobs:
       - uses: actions/checkout@v5.0.0
         with:
           persist-credentials: false
-      - uses: mamba-org/setup-micromamba@v2.0.5
+      - uses: mamba-org/setup-micromamba@v3.2.1
         with:
           micromamba-version: 2.9.0-0
           init-shell: none

@@ -29,13 +29,13 @@ jobs:
           persist-credentials: false
       - if: github.ref_type == 'tag'
         run: scripts/check-release-tag "$GITHUB_REF_NAME"
-      - uses: actions/setup-python@v5.6.0
+      - uses: actions/setup-python@v6.0.0
         with:
           python-version: "3.11"
-      - uses: actions/setup-node@v4.4.0
+      - uses: actions/setup-node@v6.0.0
         with:
           node-version: "20"
-      - uses: actions/setup-java@v4.7.1
+      - uses: actions/setup-java@v5.0.0
         with:
           distribution: temurin
           java-version: "17"
@@ -51,7 +51,7 @@ jobs:
       # The main Node package is the same for all platforms, so only one job uploads it.
       - if: matrix.runner != 'ubuntu-24.04'
         run: find target/release-archives -regex '.*/redis-stream-coordinator-[0-9].*\.tgz.*' -delete
-      - uses: actions/upload-artifact@v4.6.2
+      - uses: actions/upload-artifact@v6.0.0
         with:
           name: packages-${{ matrix.runner }}
           path: target/release-archives
@@ -69,7 +69,7 @@ jobs:
         with:
           persist-credentials: false
       - run: scripts/release-image
-      - uses: actions/upload-artifact@v4.6.2
+      - uses: actions/upload-artifact@v6.0.0
         with:
           name: image-${{ matrix.runner }}
           path: target/release-image
@@ -83,7 +83,7 @@ jobs:
     permissions:
       contents: write
     steps:
-      - uses: actions/download-artifact@v4.3.0
+      - uses: actions/download-artifact@v7.0.0
         with:
           path: dist
           merge-multiple: true
@@ -104,12 +104,12 @@ jobs:
       - uses: actions/checkout@v5.0.0
         with:
           persist-credentials: false
-      - uses: actions/download-artifact@v4.3.0
+      - uses: actions/download-artifact@v7.0.0
         with:
           pattern: image-*
           path: target/release-image
           merge-multiple: true
-      - uses: mamba-org/setup-micromamba@v2.0.5
+      - uses: mamba-org/setup-micromamba@v3.2.1
         with:
           micromamba-version: 2.9.0-0
           init-shell: none

@@ -26,18 +26,18 @@ jobs:
       - uses: actions/checkout@v5.0.0
         with:
           persist-credentials: false
-      - uses: mamba-org/setup-micromamba@v2.0.5
+      - uses: mamba-org/setup-micromamba@v3.2.1
         with:
           micromamba-version: 2.9.0-0
           init-shell: none
       - id: pages
-        uses: actions/configure-pages@v5.0.0
+        uses: actions/configure-pages@v6.0.0
       - run: make site
         env:
           # The page for a missing address finds its styles and links through this path.
           MDBOOK_OUTPUT__HTML__SITE_URL: ${{ steps.pages.outputs.base_path }}/
-      - uses: actions/upload-pages-artifact@v3.0.1
+      - uses: actions/upload-pages-artifact@v5.0.0
         with:
           path: target/site
       - id: deploy
-        uses: actions/deploy-pages@v4.0.5
+        uses: actions/deploy-pages@v5.0.0
