@@ -3,7 +3,7 @@ SHELL := bash
 .DEFAULT_GOAL := dev
 .PHONY: help dev example test verify static-checks long-tests lint fix docs redis properties simulate chaos \
   delivery failover parking soak fuzz bench compare container-test kubernetes-test release-test \
-  clean-machine-test check-macos site
+  clean-machine-test check-macos site verify-step
 
 CARGO ?= cargo
 
@@ -24,9 +24,12 @@ test: redis ## Run the quick unit tests and the priority scenarios
 	scripts/test fast
 
 # Incremental compilation only slows down a one-off build.
-verify: export CARGO_INCREMENTAL = 0
+verify verify-step: export CARGO_INCREMENTAL = 0
 verify: ## Run the checks and all but the long tests, as CI does
 	@scripts/unchanged-tree scripts/verify
+
+verify-step: ## Run one step of verify, as a job on GitHub does (STEP, from scripts/verify --list)
+	@scripts/unchanged-tree scripts/verify '$(STEP)'
 
 static-checks:
 	scripts/install-tools all

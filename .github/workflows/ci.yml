@@ -10,10 +10,31 @@ permissions:
   contents: read
 
 jobs:
-  linux:
+  list-steps:
     runs-on: ubuntu-24.04
-    timeout-minutes: 120
-    # As root on Debian, `make verify` installs the tools that it needs, including PostgreSQL.
+    timeout-minutes: 5
+    outputs:
+      steps: ${{ steps.list.outputs.steps }}
+    steps:
+      - uses: actions/checkout@v5.0.0
+        with:
+          persist-credentials: false
+      - id: list
+        # Naming the shell turns on pipefail.
+        shell: bash
+        run: |
+          steps=$(scripts/verify --list | jq --raw-input --null-input --compact-output '[inputs]')
+          echo "steps=$steps" >>"$GITHUB_OUTPUT"
+
+  verify:
+    needs: list-steps
+    strategy:
+      fail-fast: false
+      matrix:
+        step: ${{ fromJSON(needs.list-steps.outputs.steps) }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    # As root on Debian, each step installs the tools that it needs, including PostgreSQL.
     container:
       image: rust:1.95.0-bookworm
       # Reaps the servers that the tests kill.
@@ -29,7 +50,41 @@ jobs:
       - name: Trust the checkout, which belongs to another user
         run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: rustup component add clippy rustfmt
-      - run: make verify
+      - uses: Swatinem/rust-cache@v2.9.2
+        with:
+          key: ${{ matrix.step }}
+          save-if: ${{ github.ref == 'refs/heads/main' }}
+      - name: Cache the packages from conda-forge, PyPI, npm and Maven Central
+        uses: actions/cache@v5.0.5
+        with:
+          # Maven ignores HOME, which GitHub changes in a container.
+          path: |
+            ~/.cache/rsc-test-servers
+            ~/.cache/pip
+            ~/.npm
+            /root/.m2/repository
+          # The scripts pin the versions of the packages from conda-forge.
+          key: >-
+            packages-${{ matrix.step }}-${{ hashFiles('scripts/*', 'python/requirements-dev.txt',
+            'node/package-lock.json', 'tests/console/package-lock.json', 'java/**/pom.xml') }}
+      - run: make verify-step STEP=${{ matrix.step }}
+
+  minimum-rust:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 45
+    env:
+      # The `rust-version` of Cargo.toml.
+      RUSTUP_TOOLCHAIN: "1.90.0"
+    steps:
+      - uses: actions/checkout@v5.0.0
+        with:
+          persist-credentials: false
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - uses: Swatinem/rust-cache@v2.9.2
+        with:
+          save-if: ${{ github.ref == 'refs/heads/main' }}
+      - run: cargo build --locked --workspace --all-targets
+      - run: cargo check --locked -p rsc-python --features extension
 
   macos:
     runs-on: macos-15
@@ -41,5 +96,8 @@ jobs:
         with:
           persist-credentials: false
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy
+      - uses: Swatinem/rust-cache@v2.9.2
+        with:
+          save-if: ${{ github.ref == 'refs/heads/main' }}
       - run: brew install redis
       - run: make test lint
