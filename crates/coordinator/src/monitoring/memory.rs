@@ -20,7 +20,6 @@ use crate::monitoring::problems::memory::eviction_problem;
 
 /// At 1% of `maxmemory` a second, a node is full 20 s after default retention starts to shrink.
 const MIN_DELAY: Duration = Duration::from_secs(1);
-const MAX_DELAY: Duration = Duration::from_secs(3);
 /// After a check that found nothing to trim, the next one waits this many times as long as it took.
 const IDLE_DELAY_FACTOR: u32 = 10;
 const MAX_IDLE_DELAY: Duration = Duration::from_secs(10);
@@ -94,7 +93,8 @@ impl Job for MemoryCheck {
         let delay = match self.last_trim {
             // A real backlog keeps a node short of memory, and each check then inspects all its shards.
             TrimOutcome::NothingToTrim => (last_pass * IDLE_DELAY_FACTOR).clamp(MIN_DELAY, MAX_IDLE_DELAY),
-            TrimOutcome::Trimmed | TrimOutcome::Failed => last_pass.clamp(MIN_DELAY, MAX_DELAY),
+            // The search of one backlog can make a pass long. The other streams have grown meanwhile.
+            TrimOutcome::Trimmed | TrimOutcome::Failed => MIN_DELAY,
         };
         let longest = self.reading.borrow().values().map(longest_delay).min().unwrap_or(MIN_DELAY);
         let while_unchanged = quiet_delay(self.changed_at.elapsed(), MIN_DELAY, longest);

@@ -95,7 +95,11 @@ fn history_counts_as_free_only_if_retention_can_trim_it() {
         add(&server, "orders:0", 8_000);
         acknowledge_all(&server, "orders:0", "billing");
         add(&server, "orders:0", 12_000);
-        fill(&server, 90);
+        fill(&server, 93);
+        check(&coordinator).await;
+        assert_eq!(marked(&server, "orders"), [0], "trimming has fallen behind");
+
+        fill(&server, 88);
         check(&coordinator).await;
         assert_eq!(marked(&server, "orders"), NO_SHARDS);
 
@@ -114,7 +118,7 @@ fn backlog_is_estimated_if_redis_does_not_report_it() {
     with_real_clock(async {
         let (server, coordinator) = setup().await;
         add(&server, "orders:0", 20_000);
-        fill(&server, 90);
+        fill(&server, 88);
         // After `SETID`, Redis has no `lag` for the group.
         for (cursor, expected) in [("500-0", &[0][..]), ("10000-0", &[])] {
             server.exec(&["XGROUP", "SETID", "orders:0", "billing", cursor]);

@@ -32,6 +32,9 @@ use crate::stream::samples::MAX_CONCURRENT_READS;
 
 /// This share of `maxmemory` always counts as free, so that a full node marks no stream that keeps up.
 const MIN_FREE_PERCENT: u64 = 2;
+/// What retention can trim counts as free up to this share of `maxmemory`. Trimming starts at 80%, so it
+/// has fallen behind on a node that is this far above that.
+const MAX_TRIMMABLE_PERCENT: u64 = 10;
 /// A node that evicts keys has little free memory at any time. A stream may use this share of it instead.
 const EVICTING_ROOM_PERCENT: u64 = 75;
 /// A mark that no instance has renewed for this long is cleared without a measurement.
@@ -41,8 +44,9 @@ const MARK_LIFETIME: Duration = Duration::from_secs(30);
 const ALL_FENCES_INTERVAL: Duration = Duration::from_secs(10);
 /// Even an expensive check is repeated after this time, so that publishing resumes within 15 s.
 const MAX_PAUSE: Duration = Duration::from_secs(8);
-/// A check follows the trimming that frees memory, which leaves less to estimate. It waits only this long.
-const MAX_WAIT_FOR_TRIM: Duration = Duration::from_secs(2);
+/// A check follows the trimming that frees memory, which leaves less to estimate. It waits only this long,
+/// because trimming is slowest beside a backlog.
+const MAX_WAIT_FOR_TRIM: Duration = Duration::from_secs(1);
 
 /// Marks the full shards, and clears the other marks.
 pub(crate) struct FullShardCheck {
@@ -343,6 +347,7 @@ fn estimate_unread(sample: &StreamSample, group: &GroupSample) -> u64 {
 /// without its `trimmable_bytes`.
 fn room_bytes(memory: &NodeMemory, trimmable_bytes: u64) -> Option<u64> {
     let MemoryUsage::Limited { used_bytes, max_bytes } = memory.usage else { return None };
+    let trimmable_bytes = trimmable_bytes.min(max_bytes / 100 * MAX_TRIMMABLE_PERCENT);
     let used_bytes = used_bytes.saturating_sub(trimmable_bytes);
     if !is_above_threshold(used_bytes, max_bytes) {
         return None;
