@@ -120,7 +120,10 @@ final class Call implements Runnable {
     private synchronized void end() {
         thread = null;
         Thread.interrupted();
-        ABANDONED.remove(this);
+        // Only a cancelled call can be abandoned. Hashing a locked object makes the JVM allocate a monitor for it.
+        if (cancellation != null) {
+            ABANDONED.remove(this);
+        }
     }
 
     private boolean overlaps(Call other) {
