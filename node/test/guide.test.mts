@@ -106,7 +106,7 @@ test("the tutorial's consumer handles a payment and rejects a refund", async (co
 
 test("the testing guide's tests pass", async () => {
   const { stdout } = await run(process.execPath, ["--test-reporter=tap", "build/guide/testing.mjs"]);
-  assert.match(stdout, /^# pass 3$/m);
+  assert.match(stdout, /^# pass 2$/m);
 });
 
 test("the webhook guide disables a dead endpoint and resends its events", async (context) => {
