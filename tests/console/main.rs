@@ -427,10 +427,6 @@ async fn pictures_for_the_documentation() {
         .run("screenshots", &daemon.url(), async |request| match request {
             "traffic" => generate_traffic(&redis, true).await,
             "lag" => generate_traffic(&redis, false).await,
-            "lose invoices" => {
-                let key = Keys::default().metadata(&GroupKey::new("invoice-events", "archive").unwrap());
-                redis.command::<i64>(&["DEL", &key]).await;
-            }
             row if row.starts_with("list ") => {
                 list_key(&redis, "payment-events:{payment-events:0}:ledger:mailbox", &row["list ".len()..]);
             }

@@ -37,6 +37,20 @@ async function addFailures(url, ask) {
   return member;
 }
 
+/** Opens the plan for removing four shards of `order-events`, and returns its dialog. */
+async function showResizePlan(page, url, until) {
+  await page.goto(`${url}/console#/`);
+  await page.goto(`${url}/console#/group/order-events/billing/coordination`);
+  await page.getByRole("button", { name: "Resize stream" }).click();
+  const dialog = page.locator("dialog");
+  await dialog.getByLabel("New shard count").fill("28");
+  await dialog.getByLabel("Requested by").fill("ops");
+  await dialog.getByLabel("Reason").fill("the season is over");
+  await dialog.getByRole("button", { name: "Show plan" }).click();
+  await until("the plan is there", async () => (await dialog.locator(".plan").innerText()).includes("28"));
+  return dialog;
+}
+
 export default async function ({ page, url, ask, browser, until }) {
   const shot = async (name, item = page, options = {}) => {
     await page.waitForTimeout(1_600);
@@ -45,16 +59,21 @@ export default async function ({ page, url, ask, browser, until }) {
   await page.setViewportSize({ width: 1160, height: 660 });
   await createStream(url, "order-events", 32, ["billing", "fraud-check"]);
   await createStream(url, "click-events", 6, ["warehouse"]);
-  await createStream(url, "invoice-events", 4, ["archive"]);
   const stream = "order-events";
   const names = ["checkout-eu-1", "checkout-eu-2", "checkout-us-1"];
-  const members = names.map((name) => new Member(url, name, { stream }));
-  const fraud = ["fraud-1", "fraud-2"].map((name) => new Member(url, name, { stream, group: "fraud-check" }));
+  const members = names.map((name) => new Member(url, name, { stream, keepsOrder: true }));
+  const fraud = ["fraud-1", "fraud-2"].map((name) => new Member(url, name, { stream, group: "fraud-check", keepsOrder: true }));
   const clicks = [new Member(url, "loader-7", { stream: "click-events", group: "warehouse" })];
   await settle(url, members, { stream });
   await settle(url, fraud, { stream, group: "fraud-check" });
   await settle(url, clicks, { stream: "click-events", group: "warehouse" });
   const heartbeats = [startHeartbeats(members, 500), startHeartbeats(fraud, 500), startHeartbeats(clicks, 500)];
+
+  // The traffic would add warnings about a backlog and about its plain XADDs to the plan.
+  await page.setViewportSize({ width: 1160, height: 1000 });
+  await shot("scale", await showResizePlan(page, url, until));
+  await page.keyboard.press("Escape");
+  await page.setViewportSize({ width: 1160, height: 660 });
   await ask("traffic");
 
   await page.goto(`${url}/console#/group/order-events/billing/shards`);
@@ -64,7 +83,7 @@ export default async function ({ page, url, ask, browser, until }) {
   members[0].inFlight = 212;
   members[1].inFlight = 0;
   members[2].inFlight = 36;
-  const late = new Member(url, "checkout-us-2", { stream });
+  const late = new Member(url, "checkout-us-2", { stream, keepsOrder: true });
   await late.beat();
   heartbeats.push(startHeartbeats([late], 500));
   await page.locator('.cells .cell[data-state="DRAINING"]').first().waitFor();
@@ -75,17 +94,7 @@ export default async function ({ page, url, ask, browser, until }) {
   await until("it is stable", async () => (await call(url, "GET", "streams/order-events/groups/billing")).state === "STABLE");
   // Scale in with a backlog on the removed shards.
   await ask("lag");
-  await page.goto(`${url}/console#/`);
-  await page.goto(`${url}/console#/group/order-events/billing/coordination`);
-  await page.getByRole("button", { name: "Resize stream" }).click();
-  const dialog = page.locator("dialog");
-  await dialog.getByLabel("New shard count").fill("28");
-  await dialog.getByLabel("Requested by").fill("ops");
-  await dialog.getByLabel("Reason").fill("the season is over");
-  await dialog.getByRole("button", { name: "Show plan" }).click();
-  await until("the plan is there", async () => (await dialog.locator(".plan").innerText()).includes("28"));
-  await dialog.evaluate((item) => [item, ...item.querySelectorAll("*")].forEach((part) => { part.scrollTop = 0; }));
-  await shot("scale", dialog);
+  const dialog = await showResizePlan(page, url, until);
   await dialog.getByRole("button", { name: /^Change to/ }).click();
   await page.locator('.migration.active').waitFor();
   await until("the drain status is shown", async () => (await page.locator(".migration.active .message").count()) >= 1);
@@ -106,7 +115,6 @@ export default async function ({ page, url, ask, browser, until }) {
 
   await call(url, "DELETE", "streams/order-events/groups/billing/members/checkout-us-2", { requestedBy: "ops", reason: "hangs since 14:10" }).catch(() => {});
   await fetch(`${url}/coord/v1/streams/click-events/groups/warehouse`, { method: "DELETE", headers: { "content-type": "application/json" }, body: JSON.stringify({ requestedBy: "ops", reason: "is not used" }) });
-  await ask("lose invoices");
   await page.goto(`${url}/console#/`);
   await page.locator(".groups").waitFor();
   await until("everything is read", async () => !(await page.locator(".groups").innerText()).includes("…"));

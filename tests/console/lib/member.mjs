@@ -18,7 +18,8 @@ export function createStream(url, stream, shards, groups = ["billing"], headers)
 }
 
 export class Member {
-  constructor(url, id, { stream = "orders", group = "billing" } = {}) {
+  constructor(url, id, { stream = "orders", group = "billing", keepsOrder = false } = {}) {
+    this.watermark = keepsOrder ? 0 : undefined;
     this.path = `streams/${encodeURIComponent(stream)}/groups/${encodeURIComponent(group)}/members/${encodeURIComponent(id)}/heartbeat`;
     Object.assign(this, { url, id, epoch: 0, version: 0, sequence: 0, token: undefined, owned: [], draining: new Map(), inFlight: 0, ignoresRevocation: false, instance: crypto.randomUUID() });
   }
@@ -32,7 +33,7 @@ export class Member {
     requests += 1;
     const response = await call(this.url, "POST", this.path, {
       protocolVersion: 1, requestId: String(requests), memberId: this.id, memberEpoch: this.epoch, metadataVersion: this.version, metadataToken: this.token,
-      runtimeConsumerCapacity: { runtimeMaxConcurrency: 4, availableConcurrency: 4 }, instanceId: this.instance, sequence: this.sequence,
+      runtimeConsumerCapacity: { runtimeMaxConcurrency: 4, availableConcurrency: 4 }, instanceId: this.instance, sequence: this.sequence, watermark: this.watermark,
       ownedShards: (this.ignoresRevocation ? [...this.owned, ...this.draining.keys()] : this.owned).map(shard), revokingShards: this.ignoresRevocation ? [] : revoking,
     });
     if (response.status === "FENCED_MEMBER_EPOCH" || response.status === "UNKNOWN_MEMBER_ID") {
