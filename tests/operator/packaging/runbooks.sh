@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Runs the commands of a runbook on a deployment without Redis TLS, in database 1.
-# Usage: HOME=EMPTY_DIRECTORY runbooks.sh move|erase_customer REDIS_PORT NEW_REDIS_PORT COORDINATOR_PORT
+# Usage: HOME=EMPTY_DIRECTORY runbooks.sh move|copy_keys|erase_customer REDIS_PORT NEW_REDIS_PORT COORDINATOR_PORT
 set -eu
 OLD_PORT=$2
 NEW_PORT=$3
@@ -77,6 +77,45 @@ move() {
   ! grep -E 'LeaseExpired|correction|deployment' coordinator.log || fail "the move was not seamless"
 }
 
+copy_keys() {
+  OLD=$(admin_url "$OLD_PORT") NEW=$(admin_url "$NEW_PORT") STREAMS=orders
+  start_redis "$NEW_PORT"
+  (app produce orders --count 20 --log published)
+  (app consume orders billing --discard --count 10 --log handled)
+  # This producer is overlooked, and goes on with its cached routing.
+  mkfifo lines
+  app produce orders --publish-timeout 1s --log published-late <lines >overlooked.log 2>&1 &
+  overlooked=$!
+  exec 3>lines
+  has_published() { [ "$(messages published-late | wc -l)" -eq "$1" ] && echo yes; }
+  printf 'alice\tbefore the copy\n' >&3
+  eventually '^yes$' has_published 1
+  stop "$coordinator"
+
+  block redis-move 4 >copied
+  ! grep -vx OK copied || fail "a key was not copied"
+  printf 'alice\tafter the copy\n' >&3
+  eventually '^yes$' has_published 2
+
+  block redis-move 5 >changed
+  printf 'alice\tafter the last step\n' >&3
+  exec 3>&-
+  ! wait "$overlooked" || fail "the old server has accepted a publish"
+  expect 'the shard does not exist' cat overlooked.log
+
+  expect '^changed since the copy: orders:[0-9]$' cat changed
+  key=$(sed 's/.* //' changed)
+  new DEL "$key"
+  copy "moved:$key" "$key"
+  sed -i.old "s/:$OLD_PORT/:$NEW_PORT/" rsc/rsc.toml rsc/app.env
+  start_coordinator
+  app consume orders billing --discard --log handled-later &
+  count_unhandled() { comm -23 <(messages published published-late) <(messages handled handled-later) | wc -l; }
+  eventually '^ *0$' count_unhandled
+  [ -z "$(comm -12 <(messages handled) <(messages handled-later))" ] || fail "the group has lost its position"
+  rsc doctor --config rsc/rsc.toml
+}
+
 erase_customer() {
   STREAM=orders KEY=customer-7 REDIS=$(admin_url "$OLD_PORT")
   publish() {
@@ -120,6 +159,8 @@ erase_customer() {
 }
 
 export RSC_LAG__SAMPLE_INTERVAL=1s RSC_PRODUCER__ROUTING_CACHE_TTL=2s RSC_PRODUCER__PUBLISH_MARGIN=1s
+# The overlooked producer's routing must outlast its coordinator.
+[ "$1" != copy_keys ] || RSC_PRODUCER__ROUTING_CACHE_TTL=2m
 rsc init rsc --stream orders --redis-url "redis://127.0.0.1:$OLD_PORT/1" \
   --coordinator "https://localhost:$coordinator_port"
 start_redis "$OLD_PORT"
