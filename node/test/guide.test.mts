@@ -11,6 +11,7 @@ import { before, test, type TestContext } from "node:test";
 import { pathToFileURL } from "node:url";
 import { promisify } from "node:util";
 
+import { Declined } from "redis-stream-coordinator";
 import { Deployment } from "redis-stream-coordinator/testing";
 
 import { LONG_LEASE, readGroup, waitFor } from "./support.mjs";
@@ -175,6 +176,15 @@ test("the chat guide joins waiting lines and stops a turn", async (context) => {
   assert.deepEqual(await once(worker.child, "close"), [0, null]);
   assert.equal(worker.output.match(/answering/g)?.length, 4);
   assert.deepEqual(await lines.deadLetters(), []);
+});
+
+test("the chat guide waits for a pause, but not beyond its deadline", async () => {
+  const { waitForPause } = await import(pathToFileURL("build/guide/chat.mjs").href);
+  const withAges = (...ages: number[]) => ages.map((age) => ({ publishedAt: new Date(Date.now() - age) }));
+
+  assert.throws(() => waitForPause(withAges(3_000, 0)), Declined);
+  assert.doesNotThrow(() => waitForPause(withAges(3_000, 2_000)));
+  assert.doesNotThrow(() => waitForPause(withAges(10_000, 0)));
 });
 
 test("the failures guide gives up, postpones and retries", async (context) => {

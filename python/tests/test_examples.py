@@ -12,13 +12,16 @@ import sys
 import threading
 import time
 from collections.abc import Callable
+from datetime import UTC, datetime, timedelta
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
 
 import pytest
 from servers import ROOT, RSC, Servers, wait_until
-from support import Program, Stream, running
+from support import Program, Stream, in_thread, running
+
+import rsc
 
 GUIDE = "docs/guides/python.md"
 TUTORIAL = "docs/getting-started.md"
@@ -27,6 +30,7 @@ CHAT = "docs/guides/chat.md"
 DEPLOYS = "docs/guides/deploys.md"
 FAILURES = "docs/guides/failures.md"
 TENANTS = "docs/guides/tenants.md"
+TIMERS = "docs/guides/timers.md"
 PRODUCTION = "docs/production.md"
 WEBHOOKS = "docs/guides/webhooks.md"
 
@@ -258,6 +262,71 @@ def test_chat_guide_joins_waiting_lines_and_stops_a_turn(
     assert stream.dead_letters() == []
 
 
+def test_chat_guide_waits_for_a_pause(stream: Stream) -> None:
+    guide: dict[str, Any] = {"rsc": rsc}
+    exec(snippet(CHAT, 4), guide)
+    was_called = threading.Event()
+    turns: queue.Queue[tuple[datetime, list[rsc.Message]]] = queue.Queue()
+
+    def take_turn(messages: list[rsc.Message]) -> None:
+        was_called.set()
+        guide["wait_for_pause"](messages)
+        turns.put((datetime.now(UTC), messages))
+
+    with stream.consumer() as consumer, stream.producer() as producer:
+        report = in_thread(lambda: consumer.run_batches(take_turn, per_key=True))
+        producer.publish("alice", "hello")
+        assert was_called.wait(45)
+        producer.publish("alice", "there")
+        started_at, messages = turns.get(timeout=45)
+        consumer.stop()
+        report.result(timeout=45)
+
+    assert [message.data for message in messages] == ["hello", "there"]
+    assert started_at - messages[-1].published_at >= timedelta(seconds=2)
+
+
+def test_chat_guide_waits_no_longer_than_its_deadline() -> None:
+    guide: dict[str, Any] = {"rsc": rsc}
+    exec(snippet(CHAT, 4), guide)
+    now = datetime.now(UTC)
+    oldest = rsc.Message("alice", "hello", published_at=now - timedelta(seconds=10))
+    newest = rsc.Message("alice", "still typing", published_at=now)
+
+    guide["wait_for_pause"]([oldest, newest])  # does not decline
+
+
+def test_timers_guide_fires_after_a_deploy_unless_cancelled(
+    servers: Servers, new_stream: Callable[..., Stream], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    stream = new_stream(name="reminder-timers", group="send")
+    monkeypatch.setenv("RSC_COORDINATOR", stream.urls["coordinator"])
+    monkeypatch.setenv("RSC_REDIS_URL", stream.urls["redis"])
+    source = snippet(TIMERS, 0)
+    guide: dict[str, Any] = {}
+    exec(source, guide)
+
+    with guide["producer"]:
+        guide["schedule"]("distant", 3600)
+        guide["schedule"]("moved", 3600)
+        old = start(servers, f"{source}work()", stream)
+        wait_until(lambda: stream.key_states() == {"distant": "DELAYED", "moved": "DELAYED"})
+        old.process.send_signal(signal.SIGTERM)
+        assert "reminding" not in old.finish()
+
+        new = start(servers, f"{source}work()", stream)
+        guide["cancel"]("moved")
+        scheduled_at = time.time()
+        guide["schedule"]("moved", 2)
+    new.wait_for("reminding moved")
+    assert time.time() >= scheduled_at + 2
+
+    guide["cancel"]("distant")
+    wait_until(stream.is_consumed)
+    assert new.output().count("reminding") == 1
+    assert stream.dead_letters() == []
+
+
 def test_failures_guide_gives_up_postpones_and_retries(
     servers: Servers, new_stream: Callable[..., Stream]
 ) -> None:
@@ -348,6 +417,27 @@ def test_batches_guide_handles_its_order(
     publish_one(stream, "alice", {"amount": 12})
     start(servers, snippet(BATCHES, 0), stream).wait_for("inserted [12]")
     wait_until(stream.is_consumed)
+
+
+def test_batches_guide_makes_one_insert_a_second(new_stream: Callable[..., Stream]) -> None:
+    stream = new_stream(shards=4)
+    inserts: list[list[rsc.Message]] = []
+    guide: dict[str, Any] = {"rsc": rsc, "copy_orders": inserts.append}
+    exec(snippet(BATCHES, 1), guide)
+
+    published = 0
+    started = time.monotonic()
+    consumer = stream.consumer(read_ahead=1000)
+    with running(consumer, guide["copy_orders_each_second"], 500), stream.producer() as producer:
+        while len(inserts) < 3:
+            producer.publish(f"customer-{published}", {})
+            published += 1
+            time.sleep(0.01)  # sets the rate
+        wait_until(stream.is_consumed)
+
+    assert sum(map(len, inserts)) == published
+    assert len(inserts) <= time.monotonic() - started
+    assert len(inserts) < published
 
 
 @pytest.mark.parametrize("page", [DEPLOYS, PRODUCTION])
