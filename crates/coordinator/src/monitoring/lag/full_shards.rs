@@ -142,8 +142,9 @@ impl Job for FullShardCheck {
     }
 
     async fn wait(&self, _last_pass: Duration) {
-        tokio::time::sleep(self.pause).await;
+        let earliest = Instant::now() + self.pause;
         let _ = tokio::time::timeout(MAX_WAIT_FOR_TRIM, self.trim_finished.notified()).await;
+        tokio::time::sleep_until(earliest).await;
     }
 }
 
