@@ -275,6 +275,10 @@ def test_chat_guide_waits_for_a_pause(stream: Stream) -> None:
 
     with stream.consumer() as consumer, stream.producer() as producer:
         report = in_thread(lambda: consumer.run_batches(take_turn, per_key=True))
+        # After this turn, the consumer owns the shard, and so sees the next message at once.
+        producer.publish("alice", "warm-up")
+        turns.get(timeout=45)
+        was_called.clear()
         producer.publish("alice", "hello")
         assert was_called.wait(45)
         producer.publish("alice", "there")
@@ -430,6 +434,7 @@ def test_batches_guide_makes_one_insert_a_second(new_stream: Callable[..., Strea
     consumer = stream.consumer(read_ahead=1000)
     with running(consumer, guide["copy_orders_each_second"], 500), stream.producer() as producer:
         while len(inserts) < 3:
+            assert time.monotonic() < started + 45
             producer.publish(f"customer-{published}", {})
             published += 1
             time.sleep(0.01)  # sets the rate
