@@ -1,5 +1,7 @@
 package dev.rsc;
 
+import static java.nio.charset.StandardCharsets.US_ASCII;
+
 import com.fasterxml.jackson.core.JsonGenerator;
 import com.fasterxml.jackson.core.JsonParser;
 import com.fasterxml.jackson.core.JsonToken;
@@ -135,10 +137,25 @@ final class PublishCall extends JsonSerializable.Base {
         json.writeEndArray();
     }
 
+    /** The child reads text faster than base64. */
     private static void writeBytes(JsonGenerator json, byte[] value) throws IOException {
+        if (isPrintableAscii(value)) {
+            json.writeString(new String(value, US_ASCII));
+            return;
+        }
         json.writeStartObject();
         json.writeBinaryField("base64", value);
         json.writeEndObject();
+    }
+
+    /** Other bytes may be invalid UTF-8, or take six characters each in JSON. */
+    private static boolean isPrintableAscii(byte[] value) {
+        for (var character : value) {
+            if (character < ' ' || character > '~') {
+                return false;
+            }
+        }
+        return true;
     }
 
     /** Reads the value of the reply, which has a result for each message. */
