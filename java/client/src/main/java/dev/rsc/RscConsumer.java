@@ -277,7 +277,9 @@ public final class RscConsumer implements AutoCloseable {
 
         /**
          * Sets the source of the handlers' threads, such as {@code Thread.ofVirtual().factory()}. Each thread that
-         * starts must run its task, because no further one is started until then.
+         * starts must run its task, because no further one is started until then. A factory that throws or returns
+         * {@code null} ends the child process, which stops all consumers that share it. Use {@code concurrency} to
+         * limit the threads.
          */
         public Builder threadFactory(ThreadFactory factory) {
             threadFactory = factory;

@@ -149,6 +149,12 @@ class ClientTest {
     }
 
     @Test
+    void fieldNameMustBeValidUnicode() {
+        var message = OutgoingMessage.of("a", null);
+        assertThrows(InvalidMessageException.class, () -> message.withField("x\uD800", "value"));
+    }
+
+    @Test
     void constructedMessagesHaveIdsOfTheirOwn() {
         var messages = IntStream.range(0, 100).mapToObj(amount -> Message.of("a", new Order(amount))).toList();
         assertEquals(100, messages.stream().map(Message::id).distinct().count());
