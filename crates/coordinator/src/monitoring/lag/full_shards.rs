@@ -32,8 +32,8 @@ use crate::stream::samples::MAX_CONCURRENT_READS;
 
 /// This share of `maxmemory` always counts as free, so that a full node marks no stream that keeps up.
 const MIN_FREE_PERCENT: u64 = 2;
-/// What retention can trim counts as free up to this share of `maxmemory`. Trimming starts at 80%, so it
-/// has fallen behind on a node that is this far above that.
+/// Trimmable messages count as free up to this share of `maxmemory`. Trimming starts at 80%, so it has
+/// fallen behind on a node that is this far above that.
 const MAX_TRIMMABLE_PERCENT: u64 = 10;
 /// A node that evicts keys has little free memory at any time. A stream may use this share of it instead.
 const EVICTING_ROOM_PERCENT: u64 = 75;
