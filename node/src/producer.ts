@@ -49,6 +49,7 @@ type Reply = (Published | Failure)[];
 
 /**
  * Publishes each message to the shard for its key, in the order of the calls.
+ * A failed call does not stop later ones, so retry it before you publish the key's next message.
  *
  * It connects when it is first used. It keeps the process alive only while a publish is pending.
  */

@@ -26,6 +26,8 @@
 //! across all clones of the producer. Each shard has one batch in flight, and the messages that
 //! arrive meanwhile form the next one, so concurrent calls share round trips.
 //!
+//! A failed call does not stop later ones, so retry it before you publish the key's next message.
+//!
 //! # Retries
 //!
 //! The producer refreshes routing once if a shard is missing, follows cluster redirections, and

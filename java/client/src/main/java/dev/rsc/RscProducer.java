@@ -13,6 +13,7 @@ import java.util.function.Supplier;
 
 /**
  * Publishes each message to the shard for its key, in the order of the calls. Share one between all threads.
+ * A failed call does not stop later ones, so retry it before you publish the key's next message.
  *
  * <p>It connects when it is first used. Every failed publish is a {@link PublishException}, also if it cannot connect
  * or is closed. An interrupt does not end a call, so that its outcome is known.
