@@ -67,6 +67,7 @@ jobs:
           key: >-
             packages-${{ matrix.step }}-${{ hashFiles('scripts/*', 'python/requirements-dev.txt',
             'node/package-lock.json', 'tests/console/package-lock.json', 'java/**/pom.xml') }}
+          restore-keys: packages-${{ matrix.step }}-
       - run: make verify-step STEP=${{ matrix.step }}
 
   minimum-rust:
