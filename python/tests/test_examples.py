@@ -300,7 +300,7 @@ def test_chat_guide_waits_no_longer_than_its_deadline() -> None:
     guide["wait_for_pause"]([oldest, newest])  # does not decline
 
 
-def test_timers_guide_fires_after_a_deploy_unless_cancelled(
+def test_timers_guide_moves_and_cancels_timers_after_a_deploy(
     servers: Servers, new_stream: Callable[..., Stream], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     stream = new_stream(name="reminder-timers", group="send")
