@@ -328,7 +328,8 @@ impl Target {
     }
 
     fn not_created(&self) -> PublishError {
-        let detail = ErrorDetail::other("the shard does not exist; a failover may have undone its creation");
+        let detail =
+            ErrorDetail::other("the shard does not exist; this is the wrong Redis, or it has lost writes");
         PublishError::Unavailable { stream_key: self.stream_key.clone(), cause: detail.unavailable().into() }
     }
 
