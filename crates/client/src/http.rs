@@ -204,6 +204,7 @@ pub struct TransportError {
     error: Arc<reqwest::Error>,
     is_plaintext: bool,
     /// The settings with which the caller can trust another CA.
+    #[cfg_attr(not(feature = "https"), allow(dead_code, reason = "only a TLS error has this hint"))]
     trust_settings: Option<Arc<str>>,
     /// Set if the request has timed out before its host had an address.
     slow_lookup: Option<Arc<LookupError>>,
