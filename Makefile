@@ -16,9 +16,10 @@ dev: ## Run the demo; pass flags with ARGS='--listen 127.0.0.1:9000'
 	@$(CARGO) build --locked --workspace --bin rsc --test routing_vectors
 	@exec "$${CARGO_TARGET_DIR:-target}/debug/rsc" dev $(ARGS)
 
-example: ## Run the FastAPI and PostgreSQL example; pass uvicorn flags with ARGS='--port 8001'
+EXAMPLE ?= python
+example: ## Run a service with a database and an outbox (EXAMPLE=python|node|java)
 	@scripts/install-tools example
-	@exec scripts/python example $(ARGS)
+	@exec scripts/examples run $(EXAMPLE) $(ARGS)
 
 test: redis ## Run the quick unit tests and the priority scenarios
 	scripts/test fast

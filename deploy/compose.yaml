@@ -101,7 +101,7 @@ services:
     image: ${NODE_IMAGE:-docker.io/library/node:22-slim}
     profiles: [sidecar]
     command: [node, /app.mjs]
-    volumes: ["../examples/node/app.mjs:/app.mjs:ro"]
+    volumes: ["../examples/sidecar/app.mjs:/app.mjs:ro"]
     environment:
       HOST: 0.0.0.0
       SIDECAR_URL: http://sidecar:9000

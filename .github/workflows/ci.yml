@@ -66,7 +66,7 @@ jobs:
           # The scripts pin the versions of the packages from conda-forge.
           key: >-
             packages-${{ matrix.step }}-${{ hashFiles('scripts/*', 'python/requirements-dev.txt',
-            'node/package-lock.json', 'tests/console/package-lock.json', 'java/**/pom.xml') }}
+            '**/package-lock.json', '**/pom.xml') }}
           restore-keys: packages-${{ matrix.step }}-
       - run: make verify-step STEP=${{ matrix.step }}
 

@@ -11,7 +11,7 @@ export {
 } from "./consumer.js";
 export * from "./errors.js";
 export { Group, type KeyStatus, type Retried, type SkipOptions, type Skipped } from "./group.js";
-export type { Content, Fields, Key, Message } from "./message.js";
+export { type Content, encodeData, type Fields, type Key, type Message } from "./message.js";
 export { Producer, type Published, type PublishOptions } from "./producer.js";
 export type {
   ConsumerOptions,

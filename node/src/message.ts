@@ -209,7 +209,12 @@ export function encodeAsDelivered(content: Content) {
   return { ...keys, fields: textFields, binaryFields };
 }
 
-function encodeData(data: unknown): string {
+/**
+ * Returns the text that `publish` would store in the field `data`, and throws where `publish` would.
+ *
+ * Use it for an outbox, and publish the text later as `fields: { data: text }`.
+ */
+export function encodeData(data: unknown): string {
   const document = ArrayBuffer.isView(data) ? undefined : json.stringify(data);
   if (document === undefined) throw new TypeError("data must be a JSON value; pass bytes in fields");
   return document;

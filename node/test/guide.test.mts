@@ -23,7 +23,9 @@ delete process.env.NODE_TEST_CONTEXT;
 async function readExamples(guide: string): Promise<string[]> {
   const folder = guide === "production" ? "../docs" : "../docs/guides";
   const text = await readFile(`${folder}/${guide}.md`, "utf8");
-  return [...text.matchAll(/^```ts\n([^]*?)^```/gm)].map(([, code]) => code!);
+  // That section shows a part of examples/node, which has tests of its own.
+  const programs = text.replace(/^## Run in Nest\n[^]*?(?=^## )/m, "");
+  return [...programs.matchAll(/^```ts\n([^]*?)^```/gm)].map(([, code]) => code!);
 }
 
 /** Runs a compiled example until the test ends. Its requests to the billing service go to `url`. */

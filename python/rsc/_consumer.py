@@ -51,7 +51,7 @@ class Consumer(BaseConsumer[None]):
         """Calls `handler` for each message, in `concurrency` threads, until the consumer stops.
 
         Returning acknowledges the message, and raising has it retried. A handler is never
-        interrupted. If `message.is_current` becomes false, its result is discarded.
+        interrupted. If `message.is_current` becomes false, it should raise an exception.
 
         A handler that exceeds `handler_timeout` is overdue: it blocks its key until it returns, and
         a new thread takes its place.

@@ -293,8 +293,9 @@ class Message:
     def is_current(self) -> bool:
         """False once the shard is lost, its drain has timed out or the handler has timed out.
 
-        The message is then delivered again, whatever the handler returns. A handler that keeps
-        its key after `handoff_wait` stays current.
+        The message is then delivered again. To stop early, raise an exception. Returning from
+        inside a transaction would commit half the work, which an idempotent retry then skips.
+        A handler that keeps its key after `handoff_wait` stays current.
 
         It also turns false when `Group.skip` cancels the call. The messages that the request
         covers are then skipped.

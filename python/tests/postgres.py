@@ -1,4 +1,4 @@
-"""The `postgres` fixture. It shares its server class with the shop example."""
+"""The `postgres` fixture. It shares its server class with the Python example."""
 
 from collections.abc import Iterator
 

@@ -159,30 +159,3 @@ async fn fencing_rejects_only_the_former_owners_write() {
     assert!(late.starts_with("rejected "), "{stdout}");
     assert!(earlier.iter().all(|line| line.starts_with("accepted ")), "{stdout}");
 }
-
-/// `make release-test` builds, tests and runs the project.
-#[test]
-fn java_guide_shows_the_code_of_its_project() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let read = |path: &str| fs::read_to_string(root.join(path)).unwrap();
-    let blocks = |page: &str, language: &str| -> Vec<String> {
-        let text = read(page);
-        let fence = format!("```{language}\n");
-        text.split(&fence).skip(1).map(|rest| rest.split_once("```").unwrap().0.to_owned()).collect()
-    };
-
-    let shown =
-        ["main/java/billing/OrderEvent", "main/java/billing/Invoices", "test/java/billing/BillingTest"];
-    let files = shown.map(|name| read(&format!("examples/java/src/{name}.java")));
-    assert_eq!(
-        blocks("docs/guides/java.md", "java"),
-        files.map(|file| file.replace("package billing;\n\n", ""))
-    );
-
-    let properties = read("examples/java/src/main/resources/application.properties");
-    for page in ["docs/guides/java.md", "docs/production.md"] {
-        let excerpts = blocks(page, "properties");
-        assert!(!excerpts.is_empty(), "{page}");
-        assert!(excerpts.iter().all(|excerpt| properties.contains(excerpt)), "{page}");
-    }
-}

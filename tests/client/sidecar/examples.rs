@@ -99,7 +99,7 @@ fn assert_guide_shows(language: &str, path: &str) {
 
 #[tokio::test]
 async fn node_example_consumes_and_publishes() {
-    check(Command::new("node").arg("examples/node/app.mjs")).await;
+    check(Command::new("node").arg("examples/sidecar/app.mjs")).await;
 }
 
 #[tokio::test]

@@ -1,30 +1,47 @@
--- These statements work in both H2 and PostgreSQL.
+-- The recipe's tables are the same in all three examples.
 
-create table orders (
-    id varchar(100) primary key,
-    cents bigint not null,
-    status varchar(20) not null
+CREATE TABLE outbox (
+    -- With a larger cache, IDs would not rise across connections.
+    id bigint GENERATED ALWAYS AS IDENTITY (CACHE 1) PRIMARY KEY,
+    event_id uuid NOT NULL UNIQUE,
+    stream text NOT NULL,
+    -- The relay reads the keys that come after the empty one.
+    event_key text NOT NULL CHECK (event_key <> ''),
+    data text NOT NULL,
+    created_at timestamp with time zone NOT NULL DEFAULT current_timestamp
 );
 
-create table outbox (
-    id bigint generated always as identity primary key,
-    order_id varchar(100) not null,
-    event varchar not null
+CREATE INDEX outbox_by_key ON outbox (stream, event_key, id);
+
+CREATE TABLE outbox_lease (
+    stream text PRIMARY KEY,
+    owner uuid NOT NULL,
+    expires_at timestamp with time zone NOT NULL
 );
 
-create table outbox_lock (id int primary key);
-insert into outbox_lock values (1);
-
--- The listener's tables, which could belong to another service.
-
-create table invoices (
-    order_id varchar(100) primary key,
-    cents bigint not null,
-    status varchar(20) not null
+-- This table belongs in the handler's database.
+CREATE TABLE handled_events (
+    stream text,
+    group_name text,
+    event_id uuid,
+    handled_at timestamp with time zone NOT NULL DEFAULT current_timestamp,
+    PRIMARY KEY (stream, group_name, event_id)
 );
 
--- Delete a row only once its event can no longer be delivered or replayed.
-create table applied_events (
-    id uuid primary key,
-    applied_at timestamp with time zone not null default current_timestamp
+-- Alert if this exceeds a minute.
+CREATE VIEW outbox_age AS
+SELECT coalesce(extract(epoch FROM current_timestamp - min(created_at)), 0) AS seconds FROM outbox;
+
+-- The application's tables.
+
+CREATE TABLE orders (
+    id varchar(100) PRIMARY KEY,
+    cents bigint NOT NULL,
+    status varchar(20) NOT NULL
+);
+
+CREATE TABLE invoices (
+    order_id varchar(100) PRIMARY KEY,
+    cents bigint NOT NULL,
+    status varchar(20) NOT NULL
 );

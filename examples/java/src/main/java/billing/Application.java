@@ -2,13 +2,11 @@ package billing;
 
 import org.springframework.boot.SpringApplication;
 import org.springframework.boot.autoconfigure.SpringBootApplication;
-import org.springframework.scheduling.annotation.EnableScheduling;
 import org.springframework.transaction.annotation.EnableTransactionManagement;
 import org.springframework.transaction.annotation.RollbackOn;
 
-/** An order goes from {@link Orders} through the {@link Outbox} and a stream to {@link Invoices}. */
+/** An order goes from {@link Orders} through the {@link Outbox}, the {@link Relay} and a stream to {@link Invoices}. */
 @SpringBootApplication
-@EnableScheduling
 // By default, Spring commits after a checked exception.
 @EnableTransactionManagement(rollbackOn = RollbackOn.ALL_EXCEPTIONS)
 public class Application {

@@ -1,34 +1,42 @@
 package billing;
 
+import dev.rsc.Message;
 import dev.rsc.spring.RscListener;
+import java.util.UUID;
 import org.springframework.jdbc.core.JdbcTemplate;
 import org.springframework.stereotype.Service;
 import org.springframework.transaction.annotation.Transactional;
 
 @Service
 class Invoices {
+    private static final String GROUP = "billing";
+
     private final JdbcTemplate database;
 
     Invoices(JdbcTemplate database) {
         this.database = database;
     }
 
-    @RscListener(stream = "order-events", group = "billing")
+    @RscListener(stream = OrderEvent.STREAM, group = GROUP)
     @Transactional
-    void apply(OrderEvent event) {
+    void apply(Message<OrderEvent> message) {
         // An event can arrive twice, so its ID commits together with its effect.
-        var remember = "insert into applied_events (id) values (?) on conflict do nothing";
-        if (database.update(remember, event.eventId()) == 0) {
+        var markHandled = """
+                INSERT INTO handled_events (stream, group_name, event_id) VALUES (?, ?, ?)
+                ON CONFLICT DO NOTHING""";
+        var eventId = UUID.fromString(message.text("event_id"));
+        if (database.update(markHandled, OrderEvent.STREAM, GROUP, eventId) == 0) {
             return;
         }
-        if (event instanceof OrderEvent.Placed order) {
-            var open = "insert into invoices values (?, ?, 'open')";
-            database.update(open, order.orderId(), order.cents());
-        } else if (event instanceof OrderEvent.Cancelled order) {
-            var cancel = "update invoices set status = 'void' where order_id = ?";
-            database.update(cancel, order.orderId());
+        if (message.payload() instanceof OrderEvent.Priced order) {
+            var change = "UPDATE invoices SET cents = ? WHERE order_id = ?";
+            if (database.update(change, order.cents(), order.orderId()) == 0) {
+                database.update("INSERT INTO invoices VALUES (?, ?, 'open')", order.orderId(), order.cents());
+            }
+        } else if (message.payload() instanceof OrderEvent.Cancelled order) {
+            database.update("UPDATE invoices SET status = 'void' WHERE order_id = ?", order.orderId());
         } else {
-            throw new IllegalArgumentException("unknown event " + event.getClass());
+            throw new IllegalArgumentException("unknown type of event");
         }
     }
 }

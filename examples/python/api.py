@@ -1,13 +1,16 @@
-"""Takes orders and payments. It needs only PostgreSQL, so it keeps working while Redis is down."""
+"""Takes orders and payments. Requests need only PostgreSQL, so they work while Redis is down."""
 
 import logging
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from functools import partial
 from typing import Annotated
 
+import billing
 import database
 import outbox
-from events import OrderChanged, PaymentReceived
+import relay
+from events import ORDER_EVENTS, PAYMENT_EVENTS, OrderChanged, PaymentReceived
 from fastapi import Body, Depends, FastAPI, HTTPException, Path, Request
 from fastapi.responses import JSONResponse
 from psycopg import OperationalError
@@ -15,13 +18,20 @@ from psycopg.rows import class_row
 from psycopg_pool import AsyncConnectionPool
 from pydantic import BaseModel
 
+logging.basicConfig(format="%(asctime)s %(levelname)s %(name)s %(message)s")
 logger = logging.getLogger(__name__)
 
 
 @asynccontextmanager
 async def lifespan(app: FastAPI) -> AsyncIterator[None]:
-    # A closed pool cannot be opened again, so each start of the application creates its own.
-    async with database.create_pool() as pool:
+    async with (
+        # Each of the 16 handlers needs a connection, and the requests share the rest.
+        database.create_pool(size=24) as pool,
+        relay.running(ORDER_EVENTS),
+        relay.running(PAYMENT_EVENTS),
+        billing.consuming(ORDER_EVENTS, partial(billing.handle_order, pool)),
+        billing.consuming(PAYMENT_EVENTS, partial(billing.handle_payment, pool)),
+    ):
         app.state.pool = pool
         yield
 
@@ -59,7 +69,7 @@ async def put_order(pool: Pool, order_id: Id, total_cents: Cents) -> None:
         )
         if written.rowcount == 1:
             event = OrderChanged(order_id=order_id, total_cents=total_cents)
-            await outbox.add(db, "order-events", str(order_id), event)
+            await outbox.add(db, ORDER_EVENTS, str(order_id), event)
 
 
 @app.put("/orders/{order_id}/payments/{payment_id}", status_code=204)
@@ -80,14 +90,14 @@ async def put_payment(pool: Pool, order_id: Id, payment_id: Id, cents: Cents) ->
                 (order_id, payment_id, cents),
             )
             event = PaymentReceived(order_id=order_id, cents=cents)
-            await outbox.add(db, "payment-events", str(order_id), event)
+            await outbox.add(db, PAYMENT_EVENTS, str(order_id), event)
         elif existing != (cents,):
             raise HTTPException(409, f"payment {payment_id} exists with another amount")
 
 
 @app.get("/invoices/{order_id}")
 async def get_invoice(pool: Pool, order_id: Id) -> Invoice:
-    """Returns what the worker has recorded so far."""
+    """Returns what the handlers have recorded so far."""
     async with pool.connection() as db, db.cursor(row_factory=class_row(Invoice)) as cursor:
         await cursor.execute(
             "SELECT total_cents, paid_cents FROM invoices WHERE order_id = %s", (order_id,)

@@ -2,6 +2,9 @@
 
 from pydantic import BaseModel
 
+ORDER_EVENTS = "order-events"
+PAYMENT_EVENTS = "payment-events"
+
 
 class OrderChanged(BaseModel):
     """An event in the stream `order-events`. It replaces the order's earlier state."""

@@ -13,18 +13,24 @@ _CLEAN_UP = 'read -r line; "$1" stop -D "$2/data" -m immediate; rm -rf "$2"'
 
 
 class Postgres:
-    """An empty server that listens only on a private Unix socket, until its `with` block ends."""
+    """An empty server that listens on a private Unix socket, until its `with` block ends."""
 
     dsn: str
     """The connection URL. The user and the database are both `postgres`, without a password."""
     host: str
     """The directory of the socket."""
 
+    def __init__(self, port: int | None = None) -> None:
+        """With a `port`, the server also lets every user of this machine in through loopback."""
+        self.port = port
+
     def __enter__(self) -> Self:
         self._program = _find_pg_ctl()
         # The path of a socket must be short, which TMPDIR may not be.
         self.host = tempfile.mkdtemp(prefix="postgres-", dir="/tmp")
         self.dsn = f"postgresql://postgres@/postgres?host={self.host}"
+        if self.port is not None:
+            self.dsn += f"&port={self.port}"
         self._options: dict[str, Any] = {"cwd": self.host, "start_new_session": True}
         if os.geteuid() == 0:
             # PostgreSQL refuses to run as root.
@@ -51,7 +57,8 @@ class Postgres:
 
     def start(self) -> None:
         """Starts the stopped server, and waits until it accepts connections."""
-        self._pg_ctl("start", "-l", "log", "-o", f"-h '' -k {self.host} -c fsync=off")
+        tcp = "-h ''" if self.port is None else f"-h 127.0.0.1 -p {self.port}"
+        self._pg_ctl("start", "-l", "log", "-o", f"{tcp} -k {self.host} -c fsync=off")
 
     def stop(self) -> None:
         """Stops the server, which aborts all transactions and closes all connections."""

@@ -6,10 +6,10 @@ from psycopg import AsyncConnection, OperationalError
 from psycopg_pool import AsyncConnectionPool
 
 
-def create_pool() -> AsyncConnectionPool:
+def create_pool(size: int, autocommit: bool = False) -> AsyncConnectionPool:
     """Returns a pool for `DATABASE_URL`, to be opened with `async with`.
 
-    Each `async with pool.connection()` block is one transaction.
+    Without `autocommit`, each `async with pool.connection()` block is one transaction.
     """
 
     async def check(connection: AsyncConnection) -> None:
@@ -23,19 +23,20 @@ def create_pool() -> AsyncConnectionPool:
     pool: AsyncConnectionPool = AsyncConnectionPool(
         os.environ["DATABASE_URL"],
         open=False,
-        min_size=2,
-        max_size=10,
+        min_size=1,
+        max_size=size,
         check=check,
         timeout=5,
         # The pool's delay between attempts doubles until this time is up. It then starts over.
         reconnect_timeout=10,
         kwargs={
+            "autocommit": autocommit,
             # These three detect a server that has vanished without closing its connections.
             "connect_timeout": 5,
             "keepalives_idle": 10,
             "tcp_user_timeout": 20_000,
-            # The second limit frees the locks of a frozen process. It must outlast a publish.
-            "options": "-c statement_timeout=10s -c idle_in_transaction_session_timeout=30s",
+            # The second limit frees the locks of a frozen process.
+            "options": "-c statement_timeout=5s -c idle_in_transaction_session_timeout=5s",
         },
     )
     return pool

@@ -1,10 +1,9 @@
-"""Runs the API and a worker on throwaway servers until Ctrl-C. Arguments go to uvicorn."""
+"""Runs the application on throwaway servers until Ctrl-C. Arguments go to uvicorn."""
 
 import os
 import signal
 import subprocess
 import sys
-import time
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -31,29 +30,24 @@ def main() -> None:
             "RSC_COORDINATOR": deployment.coordinator_url,
             "RSC_REDIS_URL": deployment.redis_url,
         }
-        print("To use rsc, psql or another worker in a second terminal:")
+        print("To use rsc, psql or another replica in a second terminal:")
         for name, value in settings.items():
             print(f"  export {name}='{value}'", flush=True)
         # Inherited RSC_* variables could hold the credentials of another deployment.
         inherited = {name: os.environ[name] for name in os.environ if not name.startswith("RSC_")}
 
-        processes = []
-        for module in ["worker"], ["uvicorn", "api:app", *sys.argv[1:]]:
-            # In a session of its own, it gets only our SIGTERM. A second signal would cut its
-            # shutdown short.
-            process = subprocess.Popen(
-                [sys.executable, "-m", *module],
-                cwd=DIRECTORY,
-                env=inherited | settings,
-                start_new_session=True,
-            )
-            stack.callback(process.wait)
-            stack.callback(process.terminate)
-            processes.append(process)
-
-        while all(process.poll() is None for process in processes):
-            time.sleep(0.2)
-        sys.exit("error: the API or the worker has exited")
+        # In a session of its own, it gets only our SIGTERM. A second signal would cut its shutdown
+        # short.
+        server = subprocess.Popen(
+            [sys.executable, "-m", "uvicorn", "api:app", *sys.argv[1:]],
+            cwd=DIRECTORY,
+            env=inherited | settings,
+            start_new_session=True,
+        )
+        stack.callback(server.wait)
+        stack.callback(server.terminate)
+        server.wait()
+        sys.exit("error: the application has exited")
 
 
 def exit_once(*_: object) -> None:

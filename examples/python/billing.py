@@ -1,0 +1,74 @@
+"""Keeps the invoices up to date from both streams. Each event takes effect once."""
+
+import asyncio
+import signal
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+
+from events import ORDER_EVENTS, PAYMENT_EVENTS, OrderChanged, PaymentReceived
+from psycopg import AsyncConnection
+from psycopg_pool import AsyncConnectionPool
+
+import rsc
+
+GROUP = "billing"
+
+Handler = Callable[[rsc.Message], Awaitable[None]]
+
+
+async def mark_handled(db: AsyncConnection, stream: str, message: rsc.Message) -> bool:
+    """Returns false for a repeat. Call it in the transaction of the handler's work."""
+    inserted = await db.execute(
+        """
+        INSERT INTO handled_events (stream, group_name, event_id) VALUES (%s, %s, %s)
+        ON CONFLICT DO NOTHING
+        """,
+        (stream, GROUP, message.text("event_id")),
+    )
+    return inserted.rowcount == 1
+
+
+async def handle_order(pool: AsyncConnectionPool, message: rsc.Message) -> None:
+    order = message.parse(OrderChanged)
+    async with pool.connection() as db:  # one transaction
+        if await mark_handled(db, ORDER_EVENTS, message):
+            await db.execute(
+                """
+                INSERT INTO invoices (order_id, total_cents) VALUES (%s, %s)
+                ON CONFLICT (order_id) DO UPDATE SET total_cents = excluded.total_cents
+                """,
+                (order.order_id, order.total_cents),
+            )
+
+
+async def handle_payment(pool: AsyncConnectionPool, message: rsc.Message) -> None:
+    payment = message.parse(PaymentReceived)
+    async with pool.connection() as db:
+        if await mark_handled(db, PAYMENT_EVENTS, message):
+            # There is no order between streams, so a payment can arrive before its order.
+            await db.execute(
+                """
+                INSERT INTO invoices (order_id, paid_cents) VALUES (%s, %s)
+                ON CONFLICT (order_id)
+                DO UPDATE SET paid_cents = invoices.paid_cents + excluded.paid_cents
+                """,
+                (payment.order_id, payment.cents),
+            )
+
+
+@asynccontextmanager
+async def consuming(stream: str, handler: Handler) -> AsyncIterator[None]:
+    consumer = rsc.AsyncConsumer(stream, GROUP, concurrency=8, handler_timeout=15, handoff_wait=1)
+    async with consumer:  # a wrong setting fails the startup
+        task = asyncio.create_task(consumer.run(handler, handle_signals=False))
+        task.add_done_callback(stop_server_after_error)
+        try:
+            yield
+        finally:
+            consumer.stop()
+            await task  # until the running handlers have finished
+
+
+def stop_server_after_error(task: asyncio.Task[rsc.StopReport]) -> None:
+    if not task.cancelled() and task.exception():
+        signal.raise_signal(signal.SIGTERM)
