@@ -18,7 +18,7 @@ dev: ## Run the demo; pass flags with ARGS='--listen 127.0.0.1:9000'
 
 EXAMPLE ?= python
 example: ## Run a service with a database and an outbox (EXAMPLE=python|node|java)
-	@scripts/install-tools example
+	@scripts/install-tools example-$(EXAMPLE)
 	@exec scripts/examples run $(EXAMPLE) $(ARGS)
 
 test: redis ## Run the quick unit tests and the priority scenarios

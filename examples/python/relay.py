@@ -13,7 +13,6 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass
 
 import database
-from psycopg import DatabaseError
 from psycopg.abc import Params
 from psycopg.rows import class_row
 from psycopg_pool import AsyncConnectionPool
@@ -115,9 +114,9 @@ class Relay:
                 if len(rows) < BATCH_SIZE:
                     self.after_key = ""
                     break
-                # Keys take turns. The one behind a failed key gets a read without the failed rows.
+                # Go on after the last failed key, or its rows could crowd out the next key.
                 self.after_key = (batch.failed or rows)[-1].event_key
-        except DatabaseError as error:
+        except Exception as error:
             self.warn("failed to use the outbox", error)
             outcome.has_failed = True
         return outcome
@@ -155,7 +154,7 @@ class Relay:
 
     async def release_lease(self) -> None:
         # If this fails, the lease expires by itself.
-        with contextlib.suppress(DatabaseError):
+        with contextlib.suppress(Exception):
             await self.execute(RELEASE_LEASE, self.lease)
 
     async def execute(self, statement: str, parameters: Params) -> int:

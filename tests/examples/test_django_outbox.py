@@ -58,6 +58,7 @@ with rsc.testing.Deployment(rsc=RSC, redis_server=REDIS_SERVER) as deployment:
     wait_for_rows(["a", "a"])
     stopping.set()
     thread.join()
+    assert models.oldest_age().total_seconds() > relay.RETRY_SECONDS
 
     billing, shipping = handle_in("billing"), handle_in("shipping")
     stream.consume(lambda message: [billing(message), shipping(message)], repeat=True)

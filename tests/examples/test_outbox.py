@@ -72,7 +72,7 @@ def test_examples_share_the_tables_of_the_recipe() -> None:
 
 
 def test_request_cannot_overtake_an_earlier_one_of_its_key(system: System) -> None:
-    key, other = new_keys(2)
+    [key] = new_keys(1)
     system.expect_flow([key])
     system.query(f"""
         CREATE FUNCTION pass_gate() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
@@ -95,7 +95,6 @@ def test_request_cannot_overtake_an_earlier_one_of_its_key(system: System) -> No
         wait_until(lambda: len(waits()) == 2)
         # The second request waits for the key's row, before it has an ID in the outbox.
         assert waits() == ["advisory", "transactionid"]
-        system.expect_flow([other])
     first.result()
     second.result()
 
@@ -103,15 +102,15 @@ def test_request_cannot_overtake_an_earlier_one_of_its_key(system: System) -> No
 
 
 def test_commit_that_is_overtaken_without_a_lock_is_not_lost(system: System) -> None:
-    [key] = new_keys(1)
+    key, other = new_keys(2)
     with psycopg.connect(system.postgres.dsn) as slow:
-        system.insert(slow, [key])
+        system.insert(slow, [key, other])
         with psycopg.connect(system.postgres.dsn) as quick:
             system.insert(quick, [key])
         wait_until(lambda: system.booked([key]) == {key: [2]})
 
     system.written[key] = [2, 1]
-    system.expect_booked([key])
+    system.expect_booked([key, other])
 
 
 def test_frozen_relay_is_replaced_and_deletes_no_row_of_a_reset_sequence(system: System) -> None:
@@ -128,6 +127,7 @@ def test_frozen_relay_is_replaced_and_deletes_no_row_of_a_reset_sequence(system:
     system.expect_flow(keys)
 
     system.strike_at_next_publish(lambda: frozen.send_signal(signal.SIGSTOP), keys)
+    earlier_warnings = frozen.program.output().count(WARNING)
     try:
         [(first_id_read,)] = system.query("SELECT min(id) FROM outbox")
         system.expect_flow(keys)
@@ -138,11 +138,17 @@ def test_frozen_relay_is_replaced_and_deletes_no_row_of_a_reset_sequence(system:
         system.query(f"ALTER TABLE outbox ALTER id RESTART WITH {first_id_read}; TRUNCATE deletes")
         for key in keys:
             system.request(key)
+
+        def has_finished_its_batch() -> bool:
+            # On a slow machine, the freeze outlasts the timeout of the publish.
+            has_timed_out = frozen.program.output().count(WARNING) > earlier_warnings
+            return bool(system.query("SELECT FROM deletes")) or has_timed_out
+
+        frozen.send_signal(signal.SIGCONT)
+        wait_until(has_finished_its_batch)
     finally:
         frozen.send_signal(signal.SIGCONT)
-    # On a slow machine, the publish has timed out instead.
-    wait_until(lambda: system.query("SELECT FROM deletes") or WARNING in frozen.program.output())
-    system.query("UPDATE outbox_lease SET expires_at = current_timestamp")
+        system.query("UPDATE outbox_lease SET expires_at = current_timestamp")
 
     system.wait_for_replicas()
     system.expect_flow(keys)
@@ -293,19 +299,26 @@ def test_keys_stay_in_order_through_a_resize(system: System) -> None:
 def test_shutdown_finishes_the_handlers_and_gives_up_the_lease(system: System) -> None:
     [key] = new_keys(1)
     replicas = system.faulty, system.healthy
+    # The row is never deleted, so its relay has no idle pass in which to give up the lease.
+    system.query("""
+        CREATE FUNCTION keep_row() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+            PERFORM pg_sleep(0.1);
+            RETURN NULL;
+        END $$;
+        CREATE TRIGGER keep_row BEFORE DELETE ON outbox FOR EACH ROW EXECUTE FUNCTION keep_row()
+    """)
     with psycopg.connect(system.postgres.dsn) as db:
         db.execute("LOCK handled_events")
         system.request(key)
         wait_until(lambda: system.query("SELECT FROM pg_locks WHERE NOT granted"))
         for replica in replicas:
             replica.program.process.terminate()
-        # The replica without a running handler does not have to wait.
-        wait_until(lambda: any(replica.program.process.poll() is not None for replica in replicas))
+        wait_until(lambda: "ACTIVE" not in system.stream.members().values())
     for replica in replicas:
         replica.program.process.wait(30)
 
-    system.expect_booked(list(system.written), timeout=0)
     assert not system.query("SELECT FROM outbox_lease WHERE expires_at > current_timestamp")
+    system.expect_booked(list(system.written), timeout=0)
     assert not system.stream.dead_letters()
 
 

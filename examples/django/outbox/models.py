@@ -1,6 +1,7 @@
 """The recipe's three tables, and its steps 1 and 3. Add `outbox` to `INSTALLED_APPS`."""
 
 import uuid
+from datetime import timedelta
 
 from django.db import connection, models
 from django.db.models.functions import Now
@@ -58,6 +59,12 @@ def mark_handled(stream: str, group: str, message: rsc.Message) -> bool:
         stream=stream, group_name=group, event_id=event_id
     )
     return bool(is_new)
+
+
+def oldest_age() -> timedelta:
+    """Alert if this exceeds a minute."""
+    age: timedelta | None = Event.objects.aggregate(age=Now() - models.Min("created_at"))["age"]
+    return age or timedelta()
 
 
 def require_transaction() -> None:

@@ -1,8 +1,7 @@
 """The relay of the Python example, with Django's ORM.
 
-Call `Relay(producer, stream).run(stopping)` in a management command, outside of `atomic`, and set
-the event `stopping` on SIGTERM. Django wraps a delete in a transaction, so give the connection an
-`idle_in_transaction_session_timeout` of 5 s, which frees the locks of a frozen relay.
+Call `Relay(producer, stream).run(stopping)` in a management command, and set the event `stopping`
+on SIGTERM. Call it outside of `atomic`, so that a frozen relay holds no lock.
 """
 
 import contextlib
@@ -68,16 +67,16 @@ class Relay:
                 rows = list(waiting.order_by("event_key", "id")[:BATCH_SIZE])
                 batch = self.publish(rows)
                 if batch.confirmed:
-                    event_ids = [row.event_id for row in batch.confirmed]
-                    Event.objects.filter(event_id__in=event_ids).delete()
+                    self.delete(batch.confirmed)
                     outcome.has_published = True
                 if batch.failed:
                     outcome.has_failed = True
                 if len(rows) < BATCH_SIZE:
                     self.after_key = ""
                     break
+                # Go on after the last failed key, or its rows could crowd out the next key.
                 self.after_key = (batch.failed or rows)[-1].event_key
-        except db.Error as error:
+        except Exception as error:
             db.connection.close()  # the next query connects again
             self.warn("failed to use the outbox", error)
             outcome.has_failed = True
@@ -104,6 +103,12 @@ class Relay:
             self.warn("failed to publish events", error)
             return Batch(confirmed=[], failed=rows)
 
+    def delete(self, rows: list[Event]) -> None:
+        # The ORM would start a transaction, and delete by `id` if any receiver of signals exists.
+        with db.connection.cursor() as cursor:
+            event_ids = [row.event_id for row in rows]
+            cursor.execute("DELETE FROM outbox WHERE event_id = ANY(%s)", [event_ids])
+
     def take_lease(self) -> bool:
         ours = {"owner": self.owner, "expires_at": Now() + timedelta(seconds=5)}
         is_available = Q(owner=self.owner) | Q(expires_at__lte=Now())
@@ -114,7 +119,7 @@ class Relay:
 
     def release_lease(self) -> None:
         # If this fails, the lease expires by itself.
-        with contextlib.suppress(db.Error):
+        with contextlib.suppress(Exception):
             Lease.objects.filter(stream=self.stream, owner=self.owner).update(expires_at=Now())
 
     def warn(self, text: str, error: Exception) -> None:

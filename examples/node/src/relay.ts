@@ -99,7 +99,7 @@ export class Relay {
           this.afterKey = "";
           break;
         }
-        // Keys take turns. The one behind a failed key gets a read without the failed rows.
+        // Go on after the last failed key, or its rows could crowd out the next key.
         this.afterKey = (batch.failed.at(-1) ?? rows.at(-1)!).event_key;
       }
     } catch (error) {

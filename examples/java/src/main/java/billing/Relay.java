@@ -127,7 +127,7 @@ class Relay implements SmartLifecycle {
                     afterKey = "";
                     break;
                 }
-                // Keys take turns. The one behind a failed key gets a read without the failed rows.
+                // Go on after the last failed key, or its rows could crowd out the next key.
                 var passed = batch.failed().isEmpty() ? rows : batch.failed();
                 afterKey = passed.get(passed.size() - 1).eventKey();
             }
