@@ -57,7 +57,7 @@ class Invoice(BaseModel):
 @app.put("/orders/{order_id}", status_code=204)
 async def put_order(pool: Pool, order_id: Id, total_cents: Cents) -> None:
     """Creates an order or changes its total. Repeating the request has no effect."""
-    async with pool.connection() as db:
+    async with database.transaction(pool) as db:
         # Writing the order's row locks it.
         written = await db.execute(
             """
@@ -75,7 +75,7 @@ async def put_order(pool: Pool, order_id: Id, total_cents: Cents) -> None:
 @app.put("/orders/{order_id}/payments/{payment_id}", status_code=204)
 async def put_payment(pool: Pool, order_id: Id, payment_id: Id, cents: Cents) -> None:
     """Records a payment. Repeating the request has no effect."""
-    async with pool.connection() as db:
+    async with database.transaction(pool) as db:
         # The order's row does not change, but the outbox needs its lock.
         order = await db.execute("SELECT FROM orders WHERE id = %s FOR UPDATE", (order_id,))
         if order.rowcount == 0:

@@ -5,6 +5,7 @@ import signal
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 
+import database
 from events import ORDER_EVENTS, PAYMENT_EVENTS, OrderChanged, PaymentReceived
 from psycopg import AsyncConnection
 from psycopg_pool import AsyncConnectionPool
@@ -30,7 +31,7 @@ async def mark_handled(db: AsyncConnection, stream: str, message: rsc.Message) -
 
 async def handle_order(pool: AsyncConnectionPool, message: rsc.Message) -> None:
     order = message.parse(OrderChanged)
-    async with pool.connection() as db:  # one transaction
+    async with database.transaction(pool) as db:
         if await mark_handled(db, ORDER_EVENTS, message):
             await db.execute(
                 """
@@ -43,7 +44,7 @@ async def handle_order(pool: AsyncConnectionPool, message: rsc.Message) -> None:
 
 async def handle_payment(pool: AsyncConnectionPool, message: rsc.Message) -> None:
     payment = message.parse(PaymentReceived)
-    async with pool.connection() as db:
+    async with database.transaction(pool) as db:
         if await mark_handled(db, PAYMENT_EVENTS, message):
             # There is no order between streams, so a payment can arrive before its order.
             await db.execute(

@@ -1,16 +1,16 @@
 """A connection pool that recovers from a restart of PostgreSQL."""
 
 import os
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 
 from psycopg import AsyncConnection, OperationalError
+from psycopg.pq import TransactionStatus
 from psycopg_pool import AsyncConnectionPool
 
 
 def create_pool(size: int, autocommit: bool = False) -> AsyncConnectionPool:
-    """Returns a pool for `DATABASE_URL`, to be opened with `async with`.
-
-    Without `autocommit`, each `async with pool.connection()` block is one transaction.
-    """
+    """Returns a pool for `DATABASE_URL`, to be opened with `async with`."""
 
     async def check(connection: AsyncConnection) -> None:
         try:
@@ -31,6 +31,8 @@ def create_pool(size: int, autocommit: bool = False) -> AsyncConnectionPool:
         reconnect_timeout=10,
         kwargs={
             "autocommit": autocommit,
+            # A plan that was prepared for an empty outbox would be slow for a backlog.
+            "prepare_threshold": None,
             # These three detect a server that has vanished without closing its connections.
             "connect_timeout": 5,
             "keepalives_idle": 10,
@@ -40,3 +42,13 @@ def create_pool(size: int, autocommit: bool = False) -> AsyncConnectionPool:
         },
     )
     return pool
+
+
+@asynccontextmanager
+async def transaction(pool: AsyncConnectionPool) -> AsyncIterator[AsyncConnection]:
+    """Commits if the block ends normally, and rolls back if it raises."""
+    async with pool.connection() as db, db.transaction():
+        yield db
+        # After an error that the block has caught, PostgreSQL answers a commit by rolling back.
+        if db.info.transaction_status == TransactionStatus.INERROR:
+            raise RuntimeError("the transaction was rolled back")

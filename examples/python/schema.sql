@@ -7,7 +7,8 @@ CREATE TABLE outbox (
     stream text NOT NULL,
     -- The relay reads the keys that come after the empty one.
     event_key text NOT NULL CHECK (event_key <> ''),
-    data text NOT NULL,
+    -- The relay holds 500 rows in memory, and a batch that is too large fails as a whole.
+    data text NOT NULL CHECK (octet_length(data) <= 256 * 1024),
     created_at timestamp with time zone NOT NULL DEFAULT current_timestamp
 );
 

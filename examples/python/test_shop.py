@@ -1,5 +1,6 @@
 """The application's own tests. Run `pytest` in this directory."""
 
+import contextlib
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -114,3 +115,11 @@ async def test_event_that_cannot_be_encoded_fails_its_transaction(
     with pytest.raises(rsc.InvalidMessageError):
         async with pool.connection() as db:
             await outbox.add(db, ORDER_EVENTS, "1", too_deep)
+
+
+@pytest.mark.anyio
+async def test_caught_database_error_fails_the_transaction(pool: AsyncConnectionPool) -> None:
+    with pytest.raises(RuntimeError, match="rolled back"):
+        async with database.transaction(pool) as db:
+            with contextlib.suppress(psycopg.DataError):
+                await db.execute("SELECT 1 / 0")

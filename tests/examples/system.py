@@ -161,7 +161,9 @@ class System:
         deadline = time.monotonic() + timeout
         while self.booked(keys) != expected and time.monotonic() < deadline:
             time.sleep(0.1)
-        assert self.booked(keys) == expected
+        booked = self.booked(keys)
+        for key in keys:
+            assert booked.get(key) == expected[key], f"{key}: {booked.get(key)} of {expected[key]}"
 
     def expect_flow(self, keys: list[str]) -> None:
         """Requires a new event of each key to be booked, and with it all earlier repeats."""

@@ -8,7 +8,7 @@ from servers import REDIS_SERVER, RSC, Servers
 from support import Program
 
 PROGRAM = """
-import threading, time, django, pytest, rsc, rsc.testing
+import contextlib, threading, time, uuid, django, pytest, rsc, rsc.testing
 from django.conf import settings
 from django.core.management import call_command
 from django.db import connection, transaction
@@ -27,13 +27,18 @@ def wait_for_rows(keys):
     while list(models.Event.objects.order_by("id").values_list("event_key", flat=True)) != keys:
         time.sleep(0.02)
 
-def handle_in(group):
-    def handle(message):
-        with transaction.atomic():
-            if models.mark_handled("orders", group, message):
-                print(group, "booked", message.key, message.data)
-    return handle
+def handle(message):
+    for group in "billing", "shipping":
+        book = lambda message: print(group, "booked", message.key, message.data)
+        models.handle_once("orders", group, message, book)
 
+def catch_an_error(message):
+    with contextlib.suppress(django.db.Error):
+        connection.cursor().execute("SELECT 1 / 0")
+
+with pytest.raises(django.db.Error):
+    message = rsc.Message("a", fields={"event_id": str(uuid.uuid4())})
+    models.handle_once("orders", "billing", message, catch_an_error)
 with pytest.raises(RuntimeError):
     models.add("orders", "a", 0)
 
@@ -60,8 +65,7 @@ with rsc.testing.Deployment(rsc=RSC, redis_server=REDIS_SERVER) as deployment:
     thread.join()
     assert models.oldest_age().total_seconds() > relay.RETRY_SECONDS
 
-    billing, shipping = handle_in("billing"), handle_in("shipping")
-    stream.consume(lambda message: [billing(message), shipping(message)], repeat=True)
+    stream.consume(handle, repeat=True)
 """
 
 

@@ -1,10 +1,12 @@
 """The recipe's three tables, and its steps 1 and 3. Add `outbox` to `INSTALLED_APPS`."""
 
 import uuid
+from collections.abc import Callable
 from datetime import timedelta
 
-from django.db import connection, models
-from django.db.models.functions import Now
+from django.db import connection, models, transaction
+from django.db.models.functions import Length, Now
+from django.db.models.lookups import LessThanOrEqual
 
 import rsc
 
@@ -20,7 +22,14 @@ class Event(models.Model):
     class Meta:
         db_table = "outbox"
         indexes = [models.Index(name="outbox_by_key", fields=["stream", "event_key", "id"])]
-        constraints = [models.CheckConstraint(name="has_key", condition=~models.Q(event_key=""))]
+        constraints = [
+            # The relay reads the keys that come after the empty one.
+            models.CheckConstraint(name="has_key", condition=~models.Q(event_key="")),
+            # The relay holds 500 rows in memory.
+            models.CheckConstraint(
+                name="fits_batch", condition=LessThanOrEqual(Length("data"), 256 * 1024)
+            ),
+        ]
 
 
 class Lease(models.Model):
@@ -45,28 +54,29 @@ class HandledEvent(models.Model):
 
 def add(stream: str, key: str, event: object) -> None:
     """Save the key's own row first, or lock it with `select_for_update`."""
-    require_transaction()
+    if connection.get_autocommit():
+        raise RuntimeError("an event was added outside of transaction.atomic()")
     # An event that cannot be encoded fails this transaction, and never reaches the relay.
     data = rsc.Message(key, event).text("data")
     Event.objects.create(stream=stream, event_key=key, data=data)
 
 
-def mark_handled(stream: str, group: str, message: rsc.Message) -> bool:
-    """Returns false for a repeat. Call it in the transaction of the handler's work."""
-    require_transaction()
-    event_id = message.text("event_id")
+@transaction.atomic
+def handle_once(
+    stream: str, group: str, message: rsc.Message, work: Callable[[rsc.Message], None]
+) -> None:
+    """Calls `work` in the transaction that stores the event's ID, unless the event is a repeat."""
     _, is_new = HandledEvent.objects.get_or_create(
-        stream=stream, group_name=group, event_id=event_id
+        stream=stream, group_name=group, event_id=message.text("event_id")
     )
-    return bool(is_new)
+    if is_new:
+        work(message)
+        # After an error that `work` has caught, this fails. The commit would roll back silently.
+        with connection.cursor() as cursor:
+            cursor.execute("SELECT 1")
 
 
 def oldest_age() -> timedelta:
     """Alert if this exceeds a minute."""
     age: timedelta | None = Event.objects.aggregate(age=Now() - models.Min("created_at"))["age"]
     return age or timedelta()
-
-
-def require_transaction() -> None:
-    if connection.get_autocommit():
-        raise RuntimeError("the outbox was used outside of transaction.atomic()")

@@ -58,6 +58,7 @@ class Relay:
                 self.release_lease()
                 stopping.wait(RETRY_SECONDS if outcome.has_failed else POLL_SECONDS)
         self.release_lease()
+        db.connection.close()
 
     def run_pass(self, stopping: threading.Event) -> Pass:
         outcome = Pass()

@@ -62,7 +62,8 @@ export class Relay {
 
   constructor(private readonly database: Database) {}
 
-  onApplicationBootstrap(): void {
+  async onApplicationBootstrap(): Promise<void> {
+    await this.producer.start(); // a wrong setting fails the startup
     this.running = this.run();
   }
 

@@ -38,5 +38,7 @@ class Invoices {
         } else {
             throw new IllegalArgumentException("unknown type of event");
         }
+        // After a caught SQL error, this fails. PostgreSQL's commit would roll back silently.
+        database.execute("SELECT 1");
     }
 }

@@ -80,6 +80,11 @@ class Relay implements SmartLifecycle {
     public void start() {
         isRunning = true;
         thread = new Thread(this::run, "outbox-relay");
+        // Otherwise the replica would go on taking orders without a relay, as after an OutOfMemoryError.
+        thread.setUncaughtExceptionHandler((ended, error) -> {
+            LOGGER.error("the relay has ended stream={}", stream, error);
+            Runtime.getRuntime().halt(1);
+        });
         thread.start();
     }
 
