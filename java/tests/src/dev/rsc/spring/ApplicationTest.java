@@ -375,7 +375,8 @@ class ApplicationTest {
             rsc.publish("messages", "a", Map.of("first", new Order(1)));
         }
         var json = "{\"first\":{\"total_amount\":1}}";
-        var isVirtual = Runtime.version().feature() >= 21;
+        // The listener has a platform thread, although the application has enabled virtual ones.
+        var isVirtual = false;
         assertThat(RECEIVED.take()).isEqualTo(List.of(Map.of("first", new Order(1)), json, traceId, isVirtual));
 
         // As a publisher in another language stores it.

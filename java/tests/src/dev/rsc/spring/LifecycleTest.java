@@ -282,6 +282,15 @@ class LifecycleTest {
                         .hasMessageContaining("would never start"));
     }
 
+    @Test
+    void classIsScannedOnce() {
+        withoutServers.withUserConfiguration(Cancellations.class).run(context -> {
+            var first = ListenerBeans.find(context.getBeanFactory()).get(0);
+            var second = ListenerBeans.find(context.getBeanFactory()).get(0);
+            assertThat(second.methods()).isSameAs(first.methods());
+        });
+    }
+
     private static void assertHasListeners(ApplicationContext context) {
         assertThat(context.getBean(RscListenerRegistry.class).hasListeners()).isTrue();
     }

@@ -276,10 +276,13 @@ public final class RscConsumer implements AutoCloseable {
         }
 
         /**
-         * Sets the source of the handlers' threads, such as {@code Thread.ofVirtual().factory()}. Each thread that
-         * starts must run its task, because no further one is started until then. A factory that throws or returns
-         * {@code null} ends the child process, which stops all consumers that share it. Use {@code concurrency} to
-         * limit the threads.
+         * Sets the source of the handlers' threads. Default: platform threads. Each thread that starts must run its
+         * task, because no further one is started until then. A factory that throws or returns {@code null} ends the
+         * child process, which stops all consumers that share it. Use {@code concurrency} to limit the threads.
+         *
+         * <p><b>Avoid virtual threads for a handler that computes.</b> The JVM does not preempt them, and during a
+         * backlog each runs one call after another. The application's other virtual threads, such as those of HTTP
+         * requests and liveness probes, can then wait for many seconds.
          */
         public Builder threadFactory(ThreadFactory factory) {
             threadFactory = factory;

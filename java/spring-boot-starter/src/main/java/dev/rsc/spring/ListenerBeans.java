@@ -35,6 +35,13 @@ import org.springframework.util.ClassUtils;
 /** Finds the beans that have methods with {@link RscListener}. */
 final class ListenerBeans {
     private static final Logger LOGGER = LoggerFactory.getLogger(ListenerBeans.class);
+    /** Scanning a class takes far longer than creating a bean, and an application may create one for each request. */
+    private static final ClassValue<Map<Method, RscListener>> LISTENERS = new ClassValue<>() {
+        @Override
+        protected Map<Method, RscListener> computeValue(Class<?> type) {
+            return scanMethods(type);
+        }
+    };
 
     /** {@code type} is the class behind the bean's proxies, and has the {@code methods}. */
     record Found(Object bean, Class<?> type, Map<Method, RscListener> methods) {}
@@ -87,7 +94,7 @@ final class ListenerBeans {
         var byName = new LinkedHashMap<String, Found>();
         for (var name : beans.getBeanNamesForType(Object.class)) {
             var type = ScopedProxyUtils.isScopedTarget(name) ? null : targetClassOf(beans, name);
-            var methods = listenersOf(name, type);
+            var methods = listenersOf(type);
             if (!methods.isEmpty()) {
                 byName.put(name, new Found(beans.getBean(name), ClassUtils.getUserClass(type), methods));
             }
@@ -122,17 +129,21 @@ final class ListenerBeans {
                 : AopProxyUtils.ultimateTargetClass(bean);
     }
 
-    private static Map<Method, RscListener> listenersOf(String name, Class<?> type) {
-        if (type == null || !AnnotationUtils.isCandidateClass(type, RscListener.class)) {
+    private static Map<Method, RscListener> listenersOf(Class<?> type) {
+        return type == null ? Map.of() : LISTENERS.get(ClassUtils.getUserClass(type));
+    }
+
+    private static Map<Method, RscListener> scanMethods(Class<?> type) {
+        if (!AnnotationUtils.isCandidateClass(type, RscListener.class)) {
             return Map.of();
         }
         MethodIntrospector.MetadataLookup<RscListener> lookup =
                 method -> AnnotatedElementUtils.findMergedAnnotation(method, RscListener.class);
         try {
-            return MethodIntrospector.selectMethods(ClassUtils.getUserClass(type), lookup);
+            return MethodIntrospector.selectMethods(type, lookup);
         } catch (IllegalStateException unresolvable) {
             // A library's bean can refer to optional classes that are missing.
-            LOGGER.debug("failed to look for listeners bean={}", name, unresolvable);
+            LOGGER.debug("failed to look for listeners class={}", type.getName(), unresolvable);
             return Map.of();
         }
     }
@@ -144,7 +155,7 @@ final class ListenerBeans {
         public Object postProcessAfterInitialization(Object bean, String name) {
             var publicName = ScopedProxyUtils.isScopedTarget(name) ? ScopedProxyUtils.getOriginalBeanName(name) : name;
             var isUnknown = beans.containsBeanDefinition(name) && !known.contains(publicName);
-            if (isUnknown && !listenersOf(name, targetClassOf(bean)).isEmpty()) {
+            if (isUnknown && !listenersOf(targetClassOf(bean)).isEmpty()) {
                 throw new ConfigException("the listeners of the bean " + publicName + " would never start, because it "
                         + "was created after the startup; make it a singleton without @Lazy");
             }

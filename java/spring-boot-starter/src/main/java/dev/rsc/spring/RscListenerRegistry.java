@@ -17,7 +17,6 @@ import org.springframework.beans.factory.SmartInitializingSingleton;
 import org.springframework.boot.context.properties.bind.Binder;
 import org.springframework.context.ConfigurableApplicationContext;
 import org.springframework.context.SmartLifecycle;
-import org.springframework.core.task.VirtualThreadTaskExecutor;
 import org.springframework.util.ClassUtils;
 
 /**
@@ -28,7 +27,6 @@ public final class RscListenerRegistry implements SmartInitializingSingleton, Sm
     private static final Logger LOGGER = LoggerFactory.getLogger(RscListenerRegistry.class);
     private static final String SHUTDOWN_TIMEOUT = "spring.lifecycle.timeout-per-shutdown-phase";
     private static final Duration DEFAULT_SHUTDOWN_TIMEOUT = Duration.ofSeconds(30);
-    private static final int FIRST_JAVA_WITH_VIRTUAL_THREADS = 21;
     private static final boolean HAS_TRANSACTIONS =
             ClassUtils.isPresent("org.springframework.transaction.TransactionDefinition", null);
 
@@ -95,16 +93,11 @@ public final class RscListenerRegistry implements SmartInitializingSingleton, Sm
         return clients.servers().intercept(HAS_TRANSACTIONS ? Transactions.guarded(listener, observed) : observed);
     }
 
+    /** It ignores {@code spring.threads.virtual.enabled}; see {@link RscConsumer.Builder#threadFactory}. */
     private RscConsumer startConsumer(Listener listener, BatchHandler<Object> handler) {
         var builder = clients.configure(RscConsumer.builder(listener.stream, listener.group)).shutdownHook(false);
         builder.codec(listener.codec);
         listener.options.applyTo(builder);
-        var usesVirtualThreads =
-                context.getEnvironment().getProperty("spring.threads.virtual.enabled", Boolean.class, false);
-        if (usesVirtualThreads && Runtime.version().feature() >= FIRST_JAVA_WITH_VIRTUAL_THREADS) {
-            builder.threadFactory(
-                    new VirtualThreadTaskExecutor("rsc-" + listener.stream + "-").getVirtualThreadFactory());
-        }
         BatchHandler<Object> marked = messages -> {
             runningListener.set(listener);
             try {
