@@ -4,7 +4,8 @@ package dev.rsc;
 @FunctionalInterface
 public interface MessageHandler<T> {
     /**
-     * Returning acknowledges the message.
+     * Returning acknowledges the message. Java discards the value of a lambda, so wait for a future or a
+     * {@code Mono} in the handler, as with {@code join} or {@code block}.
      *
      * @throws Exception to fail the attempt; see also {@link PermanentException} and {@link DeclinedException}
      */

@@ -14,6 +14,8 @@ import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
 import java.util.Objects;
+import java.util.concurrent.CompletionStage;
+import java.util.concurrent.Future;
 
 /**
  * The messages of one {@code publish} request, and the results in its reply.
@@ -56,6 +58,10 @@ final class PublishCall extends JsonSerializable.Base {
     private static byte[] encodePayload(Object payload, Codec codec) {
         if (payload == null || payload instanceof byte[]) {
             return (byte[]) payload;
+        }
+        // Jackson would store its getters, such as `done`, in place of its result.
+        if (payload instanceof Future || payload instanceof CompletionStage) {
+            throw new InvalidMessageException("nothing was published: the payload is a future; publish its result");
         }
         try {
             return Objects.requireNonNull(codec.encode(payload));

@@ -155,6 +155,12 @@ class ClientTest {
     }
 
     @Test
+    void futureIsNoPayload() {
+        var order = CompletableFuture.completedFuture(new Order(1));
+        assertThrows(InvalidMessageException.class, () -> producer.publish("a", order));
+    }
+
+    @Test
     void constructedMessagesHaveIdsOfTheirOwn() {
         var messages = IntStream.range(0, 100).mapToObj(amount -> Message.of("a", new Order(amount))).toList();
         assertEquals(100, messages.stream().map(Message::id).distinct().count());
