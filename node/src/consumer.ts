@@ -13,16 +13,29 @@ import { type Outcome, type Receiver, Sidecar } from "./sidecar.js";
 import { stopOnSignals } from "./signals.js";
 import { startProcessSpan } from "./tracing.js";
 import type { Health } from "./types.js";
+import {
+  checkHandler,
+  checkResult,
+  type Finishing,
+  type Suspect,
+  UnfinishedWorkError,
+} from "./unfinished.js";
 
 export const DEFAULT_MAX_MESSAGES = 100;
 const MAX_ERROR_LENGTH = 4_096;
 /** How often a key looks whether a handler of a former sidecar has returned. */
 const ORPHAN_CHECK_MS = 500;
+/** The outcome of a stopping consumer's call that must count neither as done nor as failed. */
+const LEFT_FOR_NEXT_CONSUMER: Outcome = { declined: 0 };
 
 /** The call of a handler that the running code belongs to. Work that it has started can outlive it. */
 const currentCall = new AsyncLocalStorage<{ consumer: object; hasEnded: boolean }>();
 
-/** Returning acknowledges the message. Throwing is a failure; see also `Permanent` and `Declined`. */
+/**
+ * Returning acknowledges the message. Throwing is a failure; see also `Permanent` and `Declined`.
+ *
+ * A returned promise is awaited. {@link Consumer.run} refuses a result that is unfinished work.
+ */
 export type Handler<T = unknown> = (message: Message<T>) => unknown;
 
 /** Returning acknowledges all the messages, and throwing fails the batch. */
@@ -71,6 +84,7 @@ export class Consumer<T = unknown> implements AsyncDisposable {
   #client: { sidecar: Sidecar; id: number } | undefined;
   #running: Promise<StopReport> | undefined;
   #isStopping = false;
+  #refusal: UnfinishedWorkError | undefined;
 
   /** Does not connect. {@link run} checks the arguments, and reads the environment. */
   constructor(stream: string, group: string, options: ConsumerOptions = {}) {
@@ -86,8 +100,14 @@ export class Consumer<T = unknown> implements AsyncDisposable {
    *
    * @throws `ConfigError` for an invalid option, `StartError` if the consumer is not ready after 10 s,
    * `RejectedError` if the coordinator rejects it, and `SidecarError` if the child process dies.
+   * `TypeError` if the handler returns unfinished work: an Observable, a generator or another iterator, an
+   * async function, or an array, `Set` or `Map` that holds one of those or a promise. Its message is not
+   * acknowledged, and does not count as failed.
    */
-  async run(handler: Handler<T>, options: RunOptions = {}): Promise<StopReport> {
+  async run<Result extends Suspect>(
+    handler: Finishing<Message<T>, Result>,
+    options: RunOptions = {},
+  ): Promise<StopReport> {
     checkOptions(options, ["handleSignals"]);
     const { handleSignals = true } = options;
     return this.#run(handler, (messages) => messages[0]!, handleSignals);
@@ -100,7 +120,10 @@ export class Consumer<T = unknown> implements AsyncDisposable {
    * Messages with the same key are in order, and all share one `signal`. If a batch fails, it is halved until
    * the faulty messages are alone, and only those are retried after a delay or dead-lettered.
    */
-  async runBatches(handler: BatchHandler<T>, options: BatchOptions = {}): Promise<StopReport> {
+  async runBatches<Result extends Suspect>(
+    handler: Finishing<Message<T>[], Result>,
+    options: BatchOptions = {},
+  ): Promise<StopReport> {
     checkOptions(options, ["maxMessages", "perKey", "handleSignals"]);
     const { maxMessages = DEFAULT_MAX_MESSAGES, perKey = false, handleSignals = true } = options;
     if (typeof maxMessages !== "number") throw new TypeError("maxMessages must be a number");
@@ -157,7 +180,7 @@ export class Consumer<T = unknown> implements AsyncDisposable {
     handleSignals: boolean,
     batches?: Batches,
   ): Promise<StopReport> {
-    if (typeof handler !== "function") throw new TypeError("handler must be a function");
+    checkHandler(handler);
     if (this.#running) throw new ClosedError("a consumer can run only once");
     const log = new ClientLog(this.#options.logger, this.stream, this.group);
     const receiver: Receiver = (sidecar, deliveries, call) => {
@@ -182,7 +205,9 @@ export class Consumer<T = unknown> implements AsyncDisposable {
     this.#client = { sidecar, id };
     try {
       const request = { id, group, batches, settings };
-      return (await sidecar.request<StopReport | null>("consume", request, receiver)) ?? noShards;
+      const report = await sidecar.request<StopReport | null>("consume", request, receiver);
+      if (this.#refusal) throw this.#refusal;
+      return report ?? noShards;
     } finally {
       this.#client = undefined;
       await sidecar.release(log);
@@ -200,6 +225,7 @@ export class Consumer<T = unknown> implements AsyncDisposable {
     handler: (handled: Handled) => unknown,
     handled: Handled,
   ): Outcome | Promise<Outcome> {
+    if (this.#refusal) return LEFT_FOR_NEXT_CONSUMER;
     const messages: Message<T>[] = Array.isArray(handled) ? [...handled] : [handled];
     const endCall = beginCall(
       sidecar,
@@ -210,9 +236,15 @@ export class Consumer<T = unknown> implements AsyncDisposable {
     const call = { consumer: this, hasEnded: false };
     return span.activate(async () => {
       try {
-        await currentCall.run(call, handler, handled);
+        checkResult(await currentCall.run(call, handler, handled));
         return "done";
       } catch (error) {
+        if (error instanceof UnfinishedWorkError) {
+          span.fail(error);
+          this.#refusal ??= error;
+          this.stop();
+          return LEFT_FOR_NEXT_CONSUMER;
+        }
         const outcome = outcomeOf(error);
         if ("declined" in outcome) return outcome;
         const { signal } = messages[0]!;

@@ -1,7 +1,11 @@
-// JSON with exact integers of any size, which other languages read and write as a matter of course.
+// JSON that loses no data, with exact integers of any size, which other languages read and write too.
 // Node 20 gives no access to a number's text, so such an integer passes through a marked string.
 
 import { randomUUID } from "node:crypto";
+import { Stream } from "node:stream";
+import { types } from "node:util";
+
+import { hasMethod, workOf } from "./unfinished.js";
 
 /** It is random so that no message can contain it. */
 const MARK = randomUUID();
@@ -9,14 +13,81 @@ const MARKED_INTEGER = new RegExp(`"${MARK}(-?\\d+)"`, "g");
 /** An escape, a quote or a number. */
 const TOKEN = /\\.|"|-?\d[\d.eE+-]*/g;
 
-/** Like `JSON.stringify`, but writes a `bigint` as a number. */
-export function stringify(value: unknown): string | undefined {
-  const text: string | undefined = JSON.stringify(value, markInteger);
+const NOT_FINITE = "a number that is not finite";
+
+type Holder = Record<string, unknown>;
+
+/** A value within the data: `item` is what `holder[name]` gives after any `toJSON`. */
+interface Place {
+  holder: Holder;
+  name: string;
+  item: unknown;
+}
+
+/**
+ * Like `JSON.stringify`, but writes a `bigint` as a number.
+ *
+ * Throws a `TypeError` that names the first property whose value JSON would lose.
+ */
+export function stringify(data: unknown): string | undefined {
+  const objects: Place[] = [];
+  function replace(this: Holder, name: string, item: unknown): unknown {
+    if (typeof item === "string" || Number.isFinite(item)) return item;
+    if (typeof item === "bigint") return `${MARK}${item}`;
+    const place = { holder: this, name, item };
+    const kind = lostKindAt(place);
+    if (kind) throw new TypeError(`${pathOf(place, objects)} is ${kind}, which JSON cannot store`);
+    if (typeof item === "object") objects.push(place);
+    return item;
+  }
+  const text: string | undefined = JSON.stringify(data, replace);
   return text?.includes(MARK) ? text.replace(MARKED_INTEGER, "$1") : text;
 }
 
-function markInteger(_: string, item: unknown): unknown {
-  return typeof item === "bigint" ? `${MARK}${item}` : item;
+function lostKindAt({ holder, name, item }: Place): string | undefined {
+  if (typeof item === "number") return NOT_FINITE;
+  if (typeof item === "symbol") return "a symbol";
+  // A function in an object is a method, which is no part of its data.
+  if (typeof item === "function") return Array.isArray(holder) ? "a function" : undefined;
+  if (typeof item !== "object") return undefined;
+  // The `toJSON` of an invalid date hides that it has no value, and so does that of Bluebird's promises.
+  const original = holder[name];
+  if (item === null) return original !== null && types.isDate(original) ? "an invalid Date" : undefined;
+  if (original !== item && hasMethod(Object(original), "then")) return "a promise";
+  return lostKindOf(item);
+}
+
+/** Names the kind of an object whose content is not in its enumerable properties, such as `"an Error"`. */
+export function lostKindOf(item: object): string | undefined {
+  if (Array.isArray(item)) return undefined;
+  const work = workOf(item);
+  if (work) return work.name;
+  const isIterable = Symbol.iterator in item || Symbol.asyncIterator in item;
+  const tag = Object.prototype.toString.call(item);
+  if (tag === "[object Object]") {
+    if (!isIterable) return undefined;
+    if (item instanceof Stream) return "a stream";
+    return Object.keys(item).length === 0 ? "an iterable" : undefined;
+  }
+  if (types.isNativeError(item)) return "an Error";
+  if (types.isNumberObject(item)) return Number.isFinite(+item) ? undefined : NOT_FINITE;
+  if (types.isStringObject(item) || types.isBooleanObject(item)) return undefined;
+  // Built-in classes have a tag, and keep their content to themselves, as `RegExp` and `Headers` do.
+  const isCollection = types.isMap(item) || types.isSet(item) || ArrayBuffer.isView(item);
+  const isLost = isCollection || Object.keys(item).length === 0;
+  return isLost ? `an instance of ${tag.slice("[object ".length, -1)}` : undefined;
+}
+
+/** Returns a path such as `data.items[2].price`. `objects` has those that were visited before `place`. */
+function pathOf(place: Place, objects: Place[]): string {
+  let path = "";
+  let current = place;
+  for (const object of objects.toReversed()) {
+    if (object.item !== current.holder) continue;
+    path = (Array.isArray(current.holder) ? `[${current.name}]` : `.${current.name}`) + path;
+    current = object;
+  }
+  return `data${path}`;
 }
 
 /** Like `JSON.parse`, but returns a `bigint` for an integer that a `number` may round. */

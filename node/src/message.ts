@@ -12,7 +12,12 @@ export type Fields = Readonly<Record<string, string | Uint8Array>>;
 /** A message to publish. It needs `data`, `fields` or both. */
 export interface Content<T = unknown> {
   key: Key;
-  /** Is stored as JSON in the field `data`. A `bigint` becomes an exact number. */
+  /**
+   * Is stored as JSON in the field `data`. A `bigint` becomes an exact number. As in `JSON.stringify`, `toJSON`
+   * is called, methods and `undefined` properties are omitted, and `undefined` in an array becomes `null`.
+   *
+   * A value that JSON would lose causes a `TypeError`, such as a promise, `Map`, `Set`, `Error` or `NaN`.
+   */
   data?: T;
   fields?: Fields;
 }
@@ -188,6 +193,9 @@ export interface Outgoing {
 export function encode({ key, data, fields }: Content): Outgoing {
   const encoded: Outgoing["fields"] = data === undefined ? [] : [["data", encodeData(data)]];
   if (fields !== undefined) {
+    if (typeof fields !== "object" || fields === null || Array.isArray(fields) || json.lostKindOf(fields)) {
+      throw new TypeError("fields must be an object with a property for each field");
+    }
     if (data !== undefined && Object.hasOwn(fields, "data")) {
       throw new InvalidMessageError('pass either data or a field named "data", not both');
     }

@@ -84,7 +84,7 @@ export class Producer<T = unknown> implements AsyncDisposable {
    * Publishes one message. `data` is stored as JSON.
    *
    * @throws `PublishError`; see its `isRetryable` and `mayBePublished`. The first call can also fail as
-   * {@link start} does.
+   * {@link start} does. `TypeError` if JSON would change a part of `data`; see {@link Content.data}.
    */
   async publish(key: Key, data: T, options: PublishOptions = {}): Promise<Published> {
     checkOptions(options, ["fields", "traceparent", "tracestate"]);
@@ -99,10 +99,16 @@ export class Producer<T = unknown> implements AsyncDisposable {
    * Publishes several messages, keeping the order of each key. All must be sent within `publishTimeout`.
    *
    * @throws `BatchPublishError` if some messages failed. A batch is not atomic: a failed message stops the
-   * later ones with its key, and other keys go on.
+   * later ones with its key, and other keys go on. After a `TypeError`, nothing was published.
    */
   async publishBatch(messages: Iterable<Content<T>>, options: TraceContext = {}): Promise<Published[]> {
     checkOptions(options, ["traceparent", "tracestate"]);
+    // `Array.from` takes any other object for an empty list.
+    if (typeof messages !== "object" || typeof messages?.[Symbol.iterator] !== "function") {
+      throw new TypeError(
+        "messages must be an array or another synchronous iterable, such as [{ key, data }]",
+      );
+    }
     const outgoing = Array.from(messages, toOutgoing);
     const session = this.#open();
     const results = await session.publish(outgoing, traceContextOf(options, session.log));

@@ -2,7 +2,7 @@
 
 // Test helpers for any test runner: a message for unit tests, and a private Redis and coordinator.
 
-import { type BatchHandler, Consumer, DEFAULT_MAX_MESSAGES, type Handler } from "./consumer.js";
+import { type BatchHandler, Consumer, DEFAULT_MAX_MESSAGES } from "./consumer.js";
 import { ConfigError, Declined, RejectedError, RscError } from "./errors.js";
 import { Group } from "./group.js";
 import { ClientLog } from "./log.js";
@@ -19,6 +19,7 @@ import {
 } from "./settings.js";
 import { Sidecar } from "./sidecar.js";
 import type { Duration } from "./types.js";
+import { checkHandler, checkResult, type Finishing, type Suspect } from "./unfinished.js";
 
 const PROPERTIES = [
   "signal",
@@ -206,7 +207,11 @@ class Stream<T = unknown> {
   }
 
   /** Runs a new consumer until {@link isConsumed}. At the `timeout` (10 s), it names the waiting keys. */
-  consume(handler: Handler<T>, options: ConsumeOptions = {}): Promise<void> {
+  async consume<Result extends Suspect>(
+    handler: Finishing<Message<T>, Result>,
+    options: ConsumeOptions = {},
+  ): Promise<void> {
+    checkHandler(handler);
     const handleList = ([message]: Message<T>[]) => handler(message!);
     return this.#consume(handleList, 1, options, (consumer, handle) => {
       return consumer.run((message) => handle([message]), { handleSignals: false });
@@ -214,10 +219,11 @@ class Stream<T = unknown> {
   }
 
   /** Like {@link consume}, for a handler of `runBatches`. */
-  consumeBatches(
-    handler: BatchHandler<T>,
+  async consumeBatches<Result extends Suspect>(
+    handler: Finishing<Message<T>[], Result>,
     options: ConsumeOptions & { maxMessages?: number; perKey?: boolean } = {},
   ): Promise<void> {
+    checkHandler(handler);
     const { maxMessages = DEFAULT_MAX_MESSAGES, perKey = false, ...others } = options;
     return this.#consume(handler, maxMessages, others, (consumer, handle) => {
       return consumer.runBatches(handle, { maxMessages, perKey, handleSignals: false });
@@ -269,11 +275,12 @@ class Stream<T = unknown> {
     const consumer = this.consumer(consumerOptions);
     const repeater = new Repeater<T>();
     let failure: unknown;
+    const checked: BatchHandler<T> = async (messages) => checkResult(await handler(messages));
     const handle: BatchHandler<T> = async (messages) => {
       try {
         // The handler may change its list.
-        await handler([...messages]);
-        if (repeat) await repeater.repeat(messages, maxMessages, handler);
+        await checked([...messages]);
+        if (repeat) await repeater.repeat(messages, maxMessages, checked);
       } catch (error) {
         if (!(error instanceof Declined)) failure = error;
         throw error;

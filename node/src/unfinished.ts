@@ -1,0 +1,114 @@
+// Recognizes values that stand for unfinished work, such as an Observable that nobody has subscribed to.
+// The checks go by shape, because `instanceof` would miss the values of other realms and libraries.
+
+import { types } from "node:util";
+
+/** A handler's result shows that its work has not finished. No retry can help, so it ends the consumer. */
+export class UnfinishedWorkError extends TypeError {}
+
+type Method = (...parts: never[]) => unknown;
+type Lazy =
+  | { subscribe: Method; pipe: Method }
+  | IterableIterator<unknown>
+  | { next: Method; throw: Method; [Symbol.asyncIterator]: Method };
+type Work = Lazy | PromiseLike<unknown>;
+type Collection<Item> = readonly Item[] | ReadonlySet<Item> | ReadonlyMap<unknown, Item>;
+/** What the other branches of a handler commonly return. */
+type Trivial = void | null | false;
+
+/** The results in which {@link Finishing} looks for unfinished work. */
+export type Suspect = Lazy | Collection<Work | Trivial | Collection<Work>> | Trivial;
+
+/** `0 extends 1 & Item` holds only for `any`. */
+type WorkIn<Item> = 0 extends 1 & Item
+  ? never
+  : Item extends Collection<infer Inner>
+    ? WorkIn<Inner>
+    : Extract<Item, Work>;
+
+/**
+ * A handler that does not return unfinished work. The compiler infers `Result`.
+ *
+ * For any result that is no {@link Suspect}, `Result` falls back to that constraint, and the handler is
+ * accepted. A plain conditional type would reject the handlers whose result is a type parameter.
+ */
+export type Finishing<Argument, Result> = (
+  ((argument: Argument) => Result | PromiseLike<Result>) | ((argument: Argument) => unknown)
+) &
+  (Suspect extends Result
+    ? unknown
+    : [WorkIn<Result>] extends [never]
+      ? unknown
+      : "a handler must await its work, not return an Observable, a generator or an array of promises");
+
+/** A handler such as `() => totals.set(key, total)` returns the same growing collection from every call. */
+const acceptedCollections = new WeakSet<object>();
+
+/** Throws `TypeError` unless a call of `handler` can run its body. */
+export function checkHandler(handler: unknown): void {
+  if (typeof handler !== "function") throw new TypeError("handler must be a function");
+  if (types.isGeneratorFunction(handler)) throw new TypeError("handler must not be a generator function");
+}
+
+/**
+ * Throws {@link UnfinishedWorkError} if the awaited result of a handler is unfinished work, or is an array,
+ * `Set` or `Map` that holds some. Other objects are not searched, because an entity may refer to anything.
+ */
+export function checkResult(result: unknown): void {
+  if (!isObject(result) || acceptedCollections.has(result)) return;
+  let problem: string | undefined;
+  const values = new Set([result]);
+  for (const value of values) {
+    if (isCollection(value)) {
+      for (const item of value.values()) if (isObject(item)) values.add(item);
+    }
+    // Its rejection would end the process before `run` could report the reason.
+    if (types.isPromise(value)) value.catch(() => {});
+    const work = workOf(value);
+    if (!work) continue;
+    const returned = value === result ? work.name : `a collection that holds ${work.name}`;
+    problem ??= `the handler returned ${returned}, so its work may not have run; ${work.hint}`;
+  }
+  if (problem) throw new UnfinishedWorkError(problem);
+  if (isCollection(result)) acceptedCollections.add(result);
+}
+
+/** Describes the unfinished work that `value` stands for, if any. */
+export function workOf(value: object): { name: string; hint: string } | undefined {
+  if (hasMethod(value, "then")) return { name: "a promise", hint: "await each one" };
+  if (isObservable(value)) return { name: "an Observable", hint: "use await lastValueFrom(...)" };
+  if (isIterator(value)) return { name: "a generator or iterator", hint: "do the work in a loop" };
+  // Other functions are ordinary results, such as a model class or a function that unsubscribes.
+  if (types.isAsyncFunction(value)) return { name: "an async function", hint: "call it, and await it" };
+  return undefined;
+}
+
+/** An entity or a Redis client can have a method `subscribe` too. */
+function isObservable(value: object): boolean {
+  if (!hasMethod(value, "subscribe")) return false;
+  const { observable = "@@observable" } = Symbol as { observable?: symbol };
+  return hasMethod(value, "pipe") || hasMethod(value, observable);
+}
+
+/** An iterator iterates over itself, unlike the cursor of a query that has run. */
+function isIterator(value: object): boolean {
+  if (!hasMethod(value, "next")) return false;
+  if (hasMethod(value, Symbol.iterator)) return value[Symbol.iterator]() === value;
+  return hasMethod(value, Symbol.asyncIterator) && value[Symbol.asyncIterator]() === value;
+}
+
+function isCollection(value: object): value is Collection<unknown> {
+  return Array.isArray(value) || types.isSet(value) || types.isMap(value);
+}
+
+function isObject(value: unknown): value is object {
+  return (typeof value === "object" && value !== null) || typeof value === "function";
+}
+
+/** A strict proxy throws if a property that it lacks is read. */
+export function hasMethod<Name extends PropertyKey>(
+  value: object,
+  name: Name,
+): value is Record<Name, () => unknown> {
+  return name in value && typeof (value as Record<Name, unknown>)[name] === "function";
+}

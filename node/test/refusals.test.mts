@@ -1,0 +1,178 @@
+// What is refused instead of being acknowledged or confirmed, and the similar things that are not.
+
+import assert from "node:assert/strict";
+import { PassThrough, Readable } from "node:stream";
+import { test } from "node:test";
+import { runInNewContext } from "node:vm";
+
+import { Consumer, type Handler, type Message } from "redis-stream-coordinator";
+import { createMessage, Deployment } from "redis-stream-coordinator/testing";
+
+const NO_SIGNALS = { handleSignals: false };
+
+/** It has the shape of RxJS's class. */
+class Observable {
+  subscribe() {}
+  pipe() {}
+}
+
+class User {
+  id = 1;
+  readonly onChange = () => {};
+  subscribe() {}
+}
+
+async function save(_: unknown) {}
+function* generate() {}
+async function* generateAsync() {}
+
+test("a handler that returns unfinished work ends the run, and its message has not failed", async () => {
+  await using deployment = await Deployment.start();
+  const orders = await deployment.createStream("orders", "billing", { shards: 1 });
+  await orders.publish("a", 1);
+  const cases: [Handler, RegExp][] = [
+    [() => new Observable(), /returned an Observable/],
+    [async () => ({ subscribe() {}, "@@observable"() {} }), /returned an Observable/],
+    [() => generate(), /returned a generator/],
+    [() => generateAsync(), /returned a generator/],
+    [() => save, /returned an async function/],
+    [() => [undefined, Promise.reject(new Error("unhandled"))], /holds a promise/],
+    [() => [[{ then() {} }]], /holds a promise/],
+    [() => new Map([["a", new Set([new Observable()])]]), /holds an Observable/],
+  ];
+  for (const [handler, message] of cases) {
+    await assert.rejects(orders.consumer().run(handler, NO_SIGNALS), { name: "TypeError", message });
+  }
+  const lastErrors: unknown[] = [];
+  await orders.consume(({ lastError }) => lastErrors.push(lastError), { timeout: "60s" });
+  assert.deepEqual(lastErrors, [null]);
+});
+
+test("each method refuses unfinished work, both when it compiles and when it runs", async () => {
+  await using deployment = await Deployment.start();
+  const orders = await deployment.createStream("orders");
+  await orders.publish("a", 1);
+  const calls = [
+    // @ts-expect-error
+    () => orders.consumer().run(async ({ key }) => key === "a" && new Observable(), NO_SIGNALS),
+    // @ts-expect-error
+    () => orders.consumer().runBatches((messages) => messages.map(save), NO_SIGNALS),
+    // @ts-expect-error
+    () => orders.consume(() => new Observable(), { repeat: true, timeout: "60s" }),
+    // @ts-expect-error
+    () => orders.consumeBatches(async (messages) => messages.map(save), { timeout: "60s" }),
+  ];
+  for (const call of calls) await assert.rejects(call, /TypeError: the handler returned/);
+  // @ts-expect-error
+  await assert.rejects(orders.consumer().run(generate), /must not be a generator function/);
+  // @ts-expect-error
+  await assert.rejects(orders.consume(generateAsync), /must not be a generator function/);
+  assert.equal(await orders.isConsumed(), false);
+});
+
+/** It only has to compile. */
+export function runOrdinaryHandlers<T, Row>(consumer: Consumer<T>, query: (data: T) => Promise<Row>) {
+  void consumer.run(({ data }) => data);
+  void consumer.run(({ data }) => query(data));
+  void consumer.run((): unknown => 1);
+  void consumer.run((): any => 1);
+  void consumer.run(async (): Promise<any[]> => []);
+  void consumer.run(() => new User());
+  void consumer.run(() => assert.fail());
+  void consumer.runBatches((messages) => Promise.all(messages.map(save)));
+}
+
+test("ordinary results are acknowledged", async () => {
+  const cycle: unknown[] = [];
+  cycle.push(cycle);
+  const results = [
+    [{ id: 1 }, null, new User()],
+    Object.assign(new User(), { orders: Promise.resolve([]) }),
+    User,
+    cycle,
+    // A query builder, the cursor of a query, and a logger such as winston.
+    { then: (resolve: () => void) => resolve() },
+    { next() {}, [Symbol.asyncIterator]: generateAsync },
+    new PassThrough(),
+  ];
+  await using deployment = await Deployment.start();
+  const orders = await deployment.createStream<number>("orders");
+  for (const index of results.keys()) await orders.publish("a", index);
+  await orders.consume(({ data }) => results[data], { timeout: "60s" });
+});
+
+test("a collection that every call returns is searched once", async (context) => {
+  await using deployment = await Deployment.start();
+  const orders = await deployment.createStream("orders");
+  for (const key of "abc") await orders.publish(key, 1);
+  const latest = new Map<string, Message>();
+  const search = context.mock.method(latest, "values");
+  await orders.consume((message) => latest.set(message.key, message), { timeout: "60s" });
+  assert.equal(search.mock.callCount(), 1);
+});
+
+test("data that JSON would lose is refused with its path", () => {
+  const cases: [unknown, string][] = [
+    [save(1), "a promise"],
+    [{ then() {}, toJSON: () => ({ isFulfilled: false }) }, "a promise"],
+    [new Observable(), "an Observable"],
+    [generate(), "a generator or iterator"],
+    [Readable.from([]), "a stream"],
+    [{ [Symbol.iterator]: generate }, "an iterable"],
+    [new Map([["secret", 1]]), "an instance of Map"],
+    [runInNewContext("new Set([1])"), "an instance of Set"],
+    [{ toJSON: () => new WeakMap() }, "an instance of WeakMap"],
+    [new Float32Array(1), "an instance of Float32Array"],
+    [/secret/, "an instance of RegExp"],
+    [new URLSearchParams("secret=1"), "an instance of URLSearchParams"],
+    [Object.assign(new RangeError("secret"), { code: 1 }), "an Error"],
+    [NaN, "a number that is not finite"],
+    [Object(-Infinity), "a number that is not finite"],
+    [new Date("never"), "an invalid Date"],
+    [Symbol("secret"), "a symbol"],
+    [() => 1, "a function"],
+  ];
+  for (const [value, kind] of cases) {
+    const data = { customer: { id: 1 }, items: [{ tags: [] }, { tags: [1, value] }] };
+    const message = `data.items[1].tags[1] is ${kind}, which JSON cannot store`;
+    assert.throws(() => createMessage({ key: "a", data }), { name: "TypeError", message });
+  }
+  assert.throws(() => createMessage({ key: "a", data: NaN }), /^TypeError: data is a number/);
+});
+
+test("other data is stored as JSON.stringify writes it", () => {
+  const data = {
+    user: new User(),
+    at: new Date(0),
+    omitted: undefined,
+    list: [undefined, null, {}, Object.create(null), Object("a"), Object(0), Object(false), "\ud800"],
+    error: Object.assign(new Error(), { toJSON: () => "failed" }),
+    tagged: { [Symbol.toStringTag]: "Money", cents: 1 },
+    page: { rows: [], [Symbol.asyncIterator]: generateAsync },
+    bytes: Buffer.from("a"),
+  };
+  assert.equal(createMessage({ key: "a", data }).text("data"), JSON.stringify(data));
+});
+
+test("a publish refuses arguments from which it would take nothing", async () => {
+  await using deployment = await Deployment.start();
+  const orders = await deployment.createStream("orders");
+  const producer = orders.producer();
+  const message = { key: "a", data: 1 };
+  for (const messages of [
+    generateAsync(),
+    Promise.resolve([message]),
+    message,
+    { messages: [message] },
+    "",
+  ]) {
+    await assert.rejects(producer.publishBatch(messages as never), /^TypeError: messages must be an array/);
+  }
+  for (const fields of [new Map([["a", "b"]]), new Headers({ a: "b" }), Promise.resolve({}), ["a"], "a"]) {
+    await assert.rejects(producer.publish("a", 1, { fields: fields as never }), /^TypeError: fields must be/);
+  }
+  await assert.rejects(producer.publishBatch([message, { key: "a", data: NaN }]), TypeError);
+  assert.deepEqual(await producer.publishBatch([]), []);
+  assert.equal(await orders.isConsumed(), true);
+  assert.equal((await producer.publishBatch(new Set([message]).values())).length, 1);
+});
