@@ -110,6 +110,22 @@ test("the testing guide's tests pass", async () => {
   assert.match(stdout, /^# pass 2$/m);
 });
 
+test("the testing guide's tests share a producer at module level", async () => {
+  const guide = await readFile("../docs/guides/testing.md", "utf8");
+  const example = /^```js\n([^]*?)^```/m.exec(guide)![1]!;
+  const hooks = 'import { after as afterAll, before as beforeAll, test } from "node:test";';
+  const source = example.replace(/^.* from "vitest";/m, hooks).replace("orders.js", "orders.mjs");
+  await writeFile("build/guide/orders.test.mjs", source);
+  await writeFile(
+    "build/guide/orders.mjs",
+    `import { Producer } from "redis-stream-coordinator";
+    export const producer = new Producer("order-events");
+    export const placeOrder = (customer, amount) => producer.publish(customer, { amount });`,
+  );
+  const { stdout } = await run(process.execPath, ["--test-reporter=tap", "build/guide/orders.test.mjs"]);
+  assert.match(stdout, /^# pass 2$/m);
+});
+
 test("the webhook guide disables a dead endpoint and resends its events", async (context) => {
   let isUp = false;
   const delivered: unknown[] = [];
