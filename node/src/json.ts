@@ -32,7 +32,7 @@ interface Place {
 export function stringify(data: unknown): string | undefined {
   const objects: Place[] = [];
   function replace(this: Holder, name: string, item: unknown): unknown {
-    if (typeof item === "string" || Number.isFinite(item)) return item;
+    if (typeof item === "string" || typeof item === "boolean" || Number.isFinite(item)) return item;
     if (typeof item === "bigint") return `${MARK}${item}`;
     const place = { holder: this, name, item };
     const kind = lostKindAt(place);
@@ -60,15 +60,15 @@ function lostKindAt({ holder, name, item }: Place): string | undefined {
 /** Names the kind of an object whose content is not in its enumerable properties, such as `"an Error"`. */
 export function lostKindOf(item: object): string | undefined {
   if (Array.isArray(item)) return undefined;
+  const tag = Object.prototype.toString.call(item);
+  const isTagged = tag !== "[object Object]";
+  const isIterable = Symbol.iterator in item || Symbol.asyncIterator in item;
+  // Most objects end here, because the other checks would slow down publishing.
+  if (!isTagged && !isIterable && !("then" in item) && !("subscribe" in item)) return undefined;
   const work = workOf(item);
   if (work) return work.name;
-  const isIterable = Symbol.iterator in item || Symbol.asyncIterator in item;
-  const tag = Object.prototype.toString.call(item);
-  if (tag === "[object Object]") {
-    if (!isIterable) return undefined;
-    if (item instanceof Stream) return "a stream";
-    return Object.keys(item).length === 0 ? "an iterable" : undefined;
-  }
+  if (item instanceof Stream) return "a stream";
+  if (!isTagged) return isIterable && Object.keys(item).length === 0 ? "an iterable" : undefined;
   if (types.isNativeError(item)) return "an Error";
   if (types.isNumberObject(item)) return Number.isFinite(+item) ? undefined : NOT_FINITE;
   if (types.isStringObject(item) || types.isBooleanObject(item)) return undefined;

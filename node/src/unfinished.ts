@@ -79,7 +79,8 @@ export function workOf(value: object): { name: string; hint: string } | undefine
   if (isObservable(value)) return { name: "an Observable", hint: "use await lastValueFrom(...)" };
   if (isIterator(value)) return { name: "a generator or iterator", hint: "do the work in a loop" };
   // Other functions are ordinary results, such as a model class or a function that unsubscribes.
-  if (types.isAsyncFunction(value)) return { name: "an async function", hint: "call it, and await it" };
+  if (typeof value === "function" && types.isAsyncFunction(value))
+    return { name: "an async function", hint: "call it, and await it" };
   return undefined;
 }
 
