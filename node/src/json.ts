@@ -13,6 +13,8 @@ const MARKED_INTEGER = new RegExp(`"${MARK}(-?\\d+)"`, "g");
 /** An escape, a quote or a number. */
 const TOKEN = /\\.|"|-?\d[\d.eE+-]*/g;
 
+/** Deeper data may have a cycle, which `JSON.stringify` reports. */
+const MAX_PLAIN_DEPTH = 32;
 const NOT_FINITE = "a number that is not finite";
 
 type Holder = Record<string, unknown>;
@@ -30,9 +32,11 @@ interface Place {
  * Throws a `TypeError` that names the first property whose value JSON would lose.
  */
 export function stringify(data: unknown): string | undefined {
+  // A replacer slows down `JSON.stringify` by half, and most data needs none.
+  if (isPlain(data, MAX_PLAIN_DEPTH)) return JSON.stringify(data);
   const objects: Place[] = [];
   function replace(this: Holder, name: string, item: unknown): unknown {
-    if (typeof item === "string" || typeof item === "boolean" || Number.isFinite(item)) return item;
+    if (isPlainPrimitive(item)) return item;
     if (typeof item === "bigint") return `${MARK}${item}`;
     const place = { holder: this, name, item };
     const kind = lostKindAt(place);
@@ -42,6 +46,28 @@ export function stringify(data: unknown): string | undefined {
   }
   const text: string | undefined = JSON.stringify(data, replace);
   return text?.includes(MARK) ? text.replace(MARKED_INTEGER, "$1") : text;
+}
+
+/** Returns whether `value` has only literals and valid dates, and thus nothing to replace or to refuse. */
+function isPlain(value: unknown, depth: number): boolean {
+  if (value === null || isPlainPrimitive(value)) return true;
+  if (typeof value !== "object" || depth === 0) return false;
+  if (value.constructor === Date) return !Number.isNaN((value as Date).getTime());
+  if ("toJSON" in value) return false;
+  if (Array.isArray(value)) return value.every((item) => isPlain(item, depth - 1));
+  if (value.constructor !== Object) return false;
+  let hasProperties = false;
+  for (const name in value) {
+    if (!isPlain((value as Holder)[name], depth - 1)) return false;
+    hasProperties = true;
+  }
+  return hasProperties || !lostKindOf(value);
+}
+
+function isPlainPrimitive(value: unknown): boolean {
+  return (
+    typeof value === "string" || typeof value === "boolean" || value === undefined || Number.isFinite(value)
+  );
 }
 
 function lostKindAt({ holder, name, item }: Place): string | undefined {

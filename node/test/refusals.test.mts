@@ -152,6 +152,9 @@ test("other data is stored as JSON.stringify writes it", () => {
     bytes: Buffer.from("a"),
   };
   assert.equal(createMessage({ key: "a", data }).text("data"), JSON.stringify(data));
+  const cycle: unknown[] = [];
+  cycle.push(cycle, cycle);
+  assert.throws(() => createMessage({ key: "a", data: cycle }), /^TypeError: .*circular/);
 });
 
 test("a publish refuses arguments from which it would take nothing", async () => {
