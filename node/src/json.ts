@@ -48,20 +48,18 @@ export function stringify(data: unknown): string | undefined {
   return text?.includes(MARK) ? text.replace(MARKED_INTEGER, "$1") : text;
 }
 
-/** Returns whether `value` has only literals and valid dates, and thus nothing to replace or to refuse. */
+/** Returns whether `value` certainly has nothing to replace or to refuse. It calls no `toJSON`. */
 function isPlain(value: unknown, depth: number): boolean {
   if (value === null || isPlainPrimitive(value)) return true;
   if (typeof value !== "object" || depth === 0) return false;
   if (value.constructor === Date) return !Number.isNaN((value as Date).getTime());
   if ("toJSON" in value) return false;
   if (Array.isArray(value)) return value.every((item) => isPlain(item, depth - 1));
-  if (value.constructor !== Object) return false;
-  let hasProperties = false;
-  for (const name in value) {
-    if (!isPlain((value as Holder)[name], depth - 1)) return false;
-    hasProperties = true;
-  }
-  return hasProperties || !lostKindOf(value);
+  const names = Object.keys(value);
+  // A literal with methods fails below, so only an empty one needs the costlier check.
+  const isFilledLiteral = value.constructor === Object && names.length > 0;
+  if (!isFilledLiteral && lostKindOf(value)) return false;
+  return names.every((name) => isPlain((value as Holder)[name], depth - 1));
 }
 
 function isPlainPrimitive(value: unknown): boolean {
