@@ -69,7 +69,7 @@ impl Driver {
         commands: UnboundedSender<Command>,
     ) -> Self {
         let core = ConsumerCore::new(context.options.core.clone(), &mut process.state.lock());
-        process.consumers.lock().insert(core.id(), jobs.clone());
+        process.add(core.id(), &context, jobs.clone());
         let state = State {
             core,
             actions: Vec::new(),
@@ -156,9 +156,13 @@ impl Driver {
             Event::MembershipChanged(membership) if !state.core.is_terminated() => lease.update(membership),
             Event::Left | Event::Aborted => {
                 lease.update(&Membership { lease: lease.duration(), ..Membership::default() });
+                self.process.close(state.core.id());
                 self.has_work.notify_waiters();
             }
-            Event::StopRequested | Event::ApplicationCrashed => self.has_work.notify_waiters(),
+            Event::StopRequested | Event::ApplicationCrashed => {
+                self.process.close(state.core.id());
+                self.has_work.notify_waiters();
+            }
             Event::ReservationDropped(call) => drop(state.reservations.remove(call)),
             // A handler returns all messages of its call together.
             Event::CallEnded { messages: [first, ..], .. } => drop(state.calls.remove(&first.call)),
