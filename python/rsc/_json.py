@@ -7,12 +7,14 @@ import dataclasses
 import enum
 import functools
 import json
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from datetime import date, time, timedelta
 from decimal import Decimal
 from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
+from . import _changes
+from ._aliases import AliasCheck
 from .errors import InvalidMessageError
 
 if TYPE_CHECKING:
@@ -29,9 +31,9 @@ class MismatchError(Exception):
 
 def _simplify(value: object) -> object:
     """Converts a value that `json` does not know. The result may contain further ones."""
-    if serializer := getattr(type(value), "__pydantic_serializer__", None):
-        # Validation expects the aliases, and may reject computed fields.
-        return serializer.to_python(value, mode="json", by_alias=True, round_trip=True)
+    value_type: type = type(value)
+    if convert := _pydantic_converter(value_type):
+        return convert(value)
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
         return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
     match value:
@@ -50,6 +52,30 @@ def _simplify(value: object) -> object:
     raise TypeError(f"{type(value).__name__} has no JSON form")
 
 
+@functools.lru_cache(maxsize=1024)
+def _pydantic_converter(value_type: Any) -> Callable[[object], object] | None:
+    """Returns the function that gives the JSON form of a pydantic model, dataclass or secret."""
+    declared = getattr(value_type, "__pydantic_serializer__", None)
+    if declared is None:
+        return None
+    # By default, a serializer turns NaN in a field of type `Any` into null, so copy it as pickle
+    # does, with another setting. With `defer_build`, `declared` only forwards to the serializer.
+    create, (schema, config, *others) = declared.to_python.__self__.__reduce__()
+    serializer = create(schema, {"ser_json_inf_nan": "constants", **(config or {})}, *others)
+    # `encode` notices only the usual mask, and a `Secret[T]` can have another.
+    is_secret = issubclass(value_type, _changes.secret_types())
+    may_have_other_masks = is_secret or "<function Secret." in repr(schema)
+
+    def convert(value: object) -> object:
+        # Validation expects the aliases, and may reject computed fields.
+        stored = serializer.to_python(value, mode="json", by_alias=True, round_trip=True)
+        if may_have_other_masks:
+            _changes.check_secrets(value, stored)
+        return stored
+
+    return convert
+
+
 _encoder = json.JSONEncoder(
     ensure_ascii=False, allow_nan=False, separators=(",", ":"), default=_simplify
 )
@@ -58,11 +84,23 @@ _encoder = json.JSONEncoder(
 def encode(field: object, value: object) -> bytes:
     """Returns the document to store in `field`, or raises `TypeError` or `InvalidMessageError`."""
     try:
-        # This turns a lone surrogate into its JSON escape.
-        return _encoder.encode(value).encode(errors="backslashreplace")
-    except (TypeError, ValueError, RecursionError) as error:
-        kind = TypeError if isinstance(error, TypeError) else InvalidMessageError
-        raise kind(f"failed to encode field {field!r} as JSON: {error}") from error
+        text = _encoder.encode(value)
+        # In a long text, the search for one character is many times faster.
+        if "*" in text and _changes.MASK in text:
+            _changes.check_secrets(value, json.loads(text))
+    except _changes.MaskedSecretError as error:
+        raise InvalidMessageError(_failure(field, error.describe(value))) from None
+    except TypeError as error:
+        raise TypeError(_failure(field, error)) from error
+    except (ValueError, RecursionError) as error:
+        reason = _changes.describe_non_finite(value) or error
+        raise InvalidMessageError(_failure(field, reason)) from error
+    # This turns a lone surrogate into its JSON escape.
+    return text.encode(errors="backslashreplace")
+
+
+def _failure(field: object, reason: object) -> str:
+    return f"failed to encode field {field!r} as JSON: {reason}"
 
 
 _decode_prefix = json.JSONDecoder().raw_decode
@@ -88,23 +126,33 @@ def parse(document: bytes, model: Any) -> Any:
         error.add_note("hint: Message.parse needs `pip install pydantic`; Message.data does not")
         raise
     try:
-        adapter = _adapter(model)
+        adapter, aliases = _parser(model)
     except TypeError:
         # `Annotated` can make a type unhashable.
-        adapter = pydantic.TypeAdapter(model)
+        adapter, aliases = _parser.__wrapped__(model)
     try:
-        return adapter.validate_json(document)
+        parsed = adapter.validate_json(document)
     except pydantic.ValidationError as error:
         description = _describe(error)
+    else:
+        ignored = aliases.first_ignored(parsed, document)
+        if ignored is None:
+            return parsed
+        description = (
+            f"{ignored[:_MAX_PROBLEM_LENGTH]}: the value would be ignored, because its field is "
+            "read under another name; add the stored name to the field's validation_alias"
+        )
     # Outside the `except` block, so that pydantic's error, which quotes the input, is not chained.
     raise MismatchError(description)
 
 
 @functools.lru_cache(maxsize=256)
-def _adapter(model: Any) -> "TypeAdapter[Any]":
+def _parser(model: Any) -> "tuple[TypeAdapter[Any], AliasCheck]":
     from pydantic import TypeAdapter
 
-    return TypeAdapter(model)
+    adapter = TypeAdapter(model)
+    # With `defer_build`, the schema is a mapping that builds itself when it is read.
+    return adapter, AliasCheck(dict(adapter.core_schema))
 
 
 def _describe(error: "ValidationError") -> str:

@@ -183,6 +183,8 @@ class Producer(BaseProducer):
 
         Raises:
             TypeError: The key or a value has an unsupported type.
+            InvalidMessageError: The data contains NaN, an infinity, or a pydantic secret that is
+                neither excluded nor revealed by a serializer. The error names the field.
             PublishError: See its `is_retryable` and `may_be_published`.
         """
         message = encode_key(key), encode_content(data, fields)
@@ -203,7 +205,7 @@ class Producer(BaseProducer):
             BatchPublishError: Some messages failed. A batch is not atomic: a failed message stops
                 the later ones with its key, and other keys go on.
         """
-        operation = self._publish(list(map(_encode, messages)), traceparent, tracestate)
+        operation = self._publish(_encode_all(messages), traceparent, tracestate)
         return _all(_bridge.result_directly(operation))
 
     def close(self) -> None:
@@ -250,7 +252,7 @@ class AsyncProducer(BaseProducer):
         tracestate: str | None = None,
     ) -> list[Published]:
         """See `Producer.publish_batch`."""
-        operation = self._publish(list(map(_encode, messages)), traceparent, tracestate)
+        operation = self._publish(_encode_all(messages), traceparent, tracestate)
         return _all(await _bridge.result_async(operation))
 
     async def close(self) -> None:
@@ -266,6 +268,14 @@ class AsyncProducer(BaseProducer):
 
     async def __aexit__(self, *_: object) -> None:
         await self.close()
+
+
+def _encode_all(messages: Iterable[object]) -> list[_Encoded]:
+    # A pydantic model yields pairs, so each of its fields would become a message.
+    iterate = getattr(type(messages), "__iter__", None)
+    if getattr(iterate, "__module__", "").startswith("pydantic."):
+        raise check.wrong_type("messages", "an iterable of (key, data) pairs", messages)
+    return list(map(_encode, messages))
 
 
 def _encode(message: object) -> _Encoded:

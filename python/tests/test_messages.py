@@ -14,6 +14,7 @@ from uuid import UUID
 
 import pydantic
 import pytest
+from pydantic import AliasChoices, AliasGenerator, AliasPath, Field, SecretStr
 from servers import ROOT
 
 import rsc
@@ -92,6 +93,111 @@ def test_rejects_data_that_json_cannot_express() -> None:
             rsc.Message("a", value)
     with pytest.raises(rsc.InvalidMessageError, match="not both"):
         rsc.Message("a", 1, fields={"data": "2"})
+
+
+def holding(annotation: Any, value: object, field: Any = ..., **config: Any) -> Any:
+    """Returns an instance of a new model, whose field `held` has this value."""
+    settings: Any = config
+    model = pydantic.create_model("Holder", __config__=settings, held=(annotation, field))
+    return model.model_construct(held=value)
+
+
+class Birthday(pydantic.Secret[date]):
+    def _display(self) -> str:
+        return "****/**/**"
+
+
+@dataclass
+class Login:
+    password: SecretStr
+
+
+SECRET = SecretStr("hunter2")
+MASK = str(SECRET)
+Revealed = Annotated[
+    SecretStr, pydantic.PlainSerializer(SecretStr.get_secret_value, when_used="json")
+]
+
+
+@pytest.mark.parametrize(
+    ("data", "path"),
+    [
+        (holding(SecretStr, SECRET), "held"),
+        (holding(SecretStr, SECRET, defer_build=True), "held"),
+        (holding(pydantic.SecretBytes, pydantic.SecretBytes(b"hunter2")), "held"),
+        (holding(pydantic.Secret[int], pydantic.Secret(0)), "held"),
+        ([holding(Birthday, Birthday(date(2000, 1, 2)))], "0.held"),
+        (holding(dict[str, list[int | SecretStr]], {"a": [1, SECRET]}), "held.a.1"),
+        (holding(tuple[str, Revealed, SecretStr], (MASK, SECRET, SECRET)), "held.2"),
+        (holding(set[SecretStr], {SECRET}), "held.0"),
+        (holding(Any, {"a": Login(SECRET)}), "held.a.password"),
+        ({"logins": [Login(SECRET)]}, "logins.0.password"),
+        ({"a": [1.5, math.nan]}, "a.1"),
+        (holding(float, math.inf), "held"),
+        (holding(dict[str, Any], {"a": math.nan}), "held.a"),
+    ],
+)
+def test_names_the_part_of_the_data_that_would_change(data: object, path: str) -> None:
+    with pytest.raises(rsc.InvalidMessageError, match=f"JSON: {path} is ") as raised:
+        rsc.Message("a", data)
+    assert "hunter2" not in "".join(traceback.format_exception(raised.value))
+
+
+def test_stores_asterisks_beside_secrets_that_are_excluded_revealed_or_empty() -> None:
+    excluded = holding(SecretStr, SECRET, Field(exclude=True))
+    data = [MASK, excluded, holding(Revealed, SECRET), holding(SecretStr, SecretStr(""))]
+    assert rsc.Message("a", data).data == [MASK, {}, {"held": "hunter2"}, {"held": ""}]
+
+
+class Price(pydantic.BaseModel):
+    cents: int = Field(0, serialization_alias="inCents")
+
+
+@dataclass
+class Fee:
+    cents: Annotated[int, Field(alias="inCents")] = 0
+
+
+PRICE = Price(cents=500)
+
+
+@pytest.mark.parametrize(
+    ("data", "path"),
+    [
+        (PRICE, "inCents"),
+        (Fee(500), "cents"),
+        (holding(dict[int, list[Price | None]], {7: [None, PRICE]}), "held.7.1.inCents"),
+        (pydantic.RootModel[list[Price]]([PRICE]), "0.inCents"),
+        (holding(int, 500, Field(0, validation_alias="other")), "held"),
+        (holding(int, 500, Field(0, validation_alias=AliasPath("other", 0))), "held"),
+        (holding(int, 500, Field(0, serialization_alias="other"), extra="allow"), "other"),
+        (holding(int, 500, Field(0, serialization_alias="other"), defer_build=True), "other"),
+        (holding(int, 500, Field(0, alias="other"), validate_by_alias=False), "other"),
+        (holding(int, 5, 0, alias_generator=AliasGenerator(serialization_alias=str.upper)), "HELD"),
+    ],
+)
+def test_parse_fails_instead_of_ignoring_a_stored_value(data: object, path: str) -> None:
+    with pytest.raises(rsc.DecodeError, match=f": {path}: the value would be ignored"):
+        rsc.Message("a", data).parse(type(data))
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        Price(cents=0),
+        holding(Fee, Fee(500)),
+        holding(int, 500, 0, alias_generator=str.upper),
+        holding(int, 500, Field(0, validation_alias="other"), populate_by_name=True),
+        holding(int, 500, Field(0, validation_alias=AliasChoices("other", "held"))),
+        holding(tuple[Price, dict[str, int]], (Price(cents=0), {"inCents": 500})),
+    ],
+)
+def test_parse_accepts_aliases_that_lose_nothing(data: object) -> None:
+    assert rsc.Message("a", data).parse(type(data)) == data
+
+
+def test_parse_ignores_a_stored_name_beside_the_one_that_it_reads() -> None:
+    assert rsc.Message("a", {"cents": 500, "inCents": 1}).parse(Price) == PRICE
 
 
 def test_key_is_text() -> None:

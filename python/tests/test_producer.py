@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from typing import Any
 
+import pydantic
 import pytest
 from servers import free_port
 from support import Stream, number
@@ -51,6 +52,16 @@ def test_batch_error_can_be_pickled_and_a_closed_producer_raises(stream: Stream)
     assert not error.is_retryable and error.may_be_published
     with pytest.raises(rsc.ProducerClosedError):
         producer.publish("a", 0)
+
+
+def test_batch_must_be_an_iterable_of_messages() -> None:
+    class Order(pydantic.BaseModel):
+        amount: int = 12
+
+    wrong_batches: list[Any] = [Order(), ("ab", {"n": 0}), {"ab": 0}, "ab", rsc.Message("a", 0)]
+    for batch in wrong_batches:
+        with pytest.raises(TypeError):
+            rsc.Producer("orders", **URLS).publish_batch(batch)
 
 
 def test_starts_again_after_a_failed_start(urls: tuple[str, str], new_stream: Any) -> None:

@@ -1,0 +1,106 @@
+"""Finds the parts of an application's data that would not be stored as they were given."""
+
+import dataclasses
+import math
+import sys
+from collections import deque
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any, TypeAlias
+
+# The names and indexes that lead to a part of the data.
+Path: TypeAlias = tuple[object, ...]
+
+# What pydantic stores in place of a secret, unless a subclass of `Secret` has a mask of its own.
+MASK = "*" * 10
+
+
+class MaskedSecretError(Exception):
+    """Pydantic has masked the secret at `path` in `owner`, which is a part of the data."""
+
+    def __init__(self, owner: object, path: Path) -> None:
+        self.owner = owner
+        self.path = path
+
+    def describe(self, data: object) -> str:
+        owner_path = next((path for path, part in _walk(data) if part is self.owner), ())
+        return (
+            f"{_name(owner_path + self.path)} is a secret, of which only a mask would be stored; "
+            "exclude it, or reveal it with get_secret_value(), as in a field_serializer"
+        )
+
+
+def secret_types() -> tuple[type[Any], ...]:
+    pydantic = sys.modules.get("pydantic")
+    return (pydantic.SecretStr, pydantic.SecretBytes, pydantic.Secret) if pydantic else ()
+
+
+def check_secrets(given: object, stored: object) -> None:
+    """Raises `MaskedSecretError` if `stored`, the JSON form of `given`, has more masks than it.
+
+    A secret that is excluded or revealed adds no mask, and neither does a text of asterisks.
+    """
+    types = secret_types()
+    secrets = [part for _, part in _walk(given) if isinstance(part, types)]
+    if not secrets:
+        return
+    for mask in {MASK, *map(str, secrets)}:
+        in_given = _paths_of_text(mask, given)
+        in_stored = _paths_of_text(mask, stored)
+        if len(in_stored) > len(in_given):
+            added = next((path for path in in_stored if path not in in_given), in_stored[0])
+            raise MaskedSecretError(given, added)
+
+
+def describe_non_finite(data: object) -> str | None:
+    """Names the first NaN or infinity in `data`."""
+    for path, part in _walk(data):
+        if isinstance(part, float) and not math.isfinite(part):
+            return f"{_name(path)} is not a finite number"
+    return None
+
+
+def _name(path: Path) -> str:
+    return ".".join(map(str, path)) or "the value"
+
+
+def _paths_of_text(text: str, data: object) -> list[Path]:
+    return [path for path, part in _walk(data) if _has_text(part, text)]
+
+
+def _has_text(part: object, text: str) -> bool:
+    if isinstance(part, bytes):
+        part = part.decode(errors="replace")
+    if not isinstance(part, str):
+        return False
+    # The mask of an empty secret is the empty string, which every string contains.
+    return text in part if text else not part
+
+
+def _walk(data: object) -> Iterator[tuple[Path, object]]:
+    """Yields `data` and all of its parts. It ends even if `data` contains itself."""
+    types = secret_types()
+    unvisited = deque[tuple[Path, Any]]([((), data)])
+    # This keeps each part alive, so that its ID is not reused.
+    visited: dict[int, object] = {}
+    while unvisited:
+        path, part = unvisited.popleft()
+        yield path, part
+        if isinstance(part, str | int | float | None) or id(part) in visited:
+            continue
+        visited[id(part)] = part
+        if isinstance(part, types):
+            unvisited.append((path, part.get_secret_value()))
+        else:
+            unvisited.extend(((*path, name), child) for name, child in _children(part))
+
+
+def _children(part: Any) -> Iterable[tuple[object, object]]:
+    if isinstance(part, Mapping):
+        return [*part.items(), *((key, key) for key in part)]
+    if isinstance(part, list | tuple | set | frozenset | deque):
+        return enumerate(part)
+    if hasattr(type(part), "model_fields_set"):
+        return [*vars(part).items(), *(part.model_extra or {}).items()]
+    if dataclasses.is_dataclass(type(part)):
+        return [(field.name, getattr(part, field.name, None)) for field in dataclasses.fields(part)]
+    return ()
