@@ -5,7 +5,6 @@ import contextlib
 import contextvars
 import inspect
 import logging
-import time
 import types
 from collections.abc import Awaitable, Callable, Coroutine, Generator
 from dataclasses import dataclass
@@ -17,6 +16,7 @@ from . import _checks as check
 from ._base_consumer import BaseConsumer, CallPlan, ConsumerHealth, StopReport
 from ._checks import Duration
 from ._message import Delivery, Message, caller, received
+from ._results import check_result
 from ._signals import stop_on_signals
 from ._tracing import GroupName
 from .errors import ClosedError, Error, ForkError
@@ -25,6 +25,8 @@ Result: TypeAlias = Awaitable[object] | None
 
 # How long handlers that never suspend may keep the event loop.
 _TIME_SLICE = 0.001
+# A plain function that takes this long causes a warning. Other tasks wait for many such calls.
+_NOTICEABLE_BLOCK = 0.02
 
 # Takes the place of what a coroutine awaits, once it has returned.
 _RETURNED = object()
@@ -75,7 +77,8 @@ class _Worker:
 class AsyncConsumer(BaseConsumer[Result]):
     """`Consumer` for asyncio. It is not bound to one event loop.
 
-    Handlers and callbacks are async functions. A plain function is called on the event loop.
+    Handlers and callbacks are async functions. A plain function is called on the event loop,
+    and causes one warning if it blocks the loop for 20 ms.
     """
 
     _is_async = True
@@ -88,7 +91,7 @@ class AsyncConsumer(BaseConsumer[Result]):
     async def run(
         self, handler: Callable[[Message], Result], *, handle_signals: bool = True
     ) -> StopReport:
-        """Like `Consumer.run`, in `concurrency` tasks.
+        """Like `Consumer.run`, in `concurrency` tasks, each of which handles many messages.
 
         A handler is cancelled if its shard is lost, its drain times out or it exceeds
         `handler_timeout`. If it goes on, it blocks its key until it returns, and a new task takes
@@ -99,7 +102,8 @@ class AsyncConsumer(BaseConsumer[Result]):
         Cancelling `run` stops the consumer gracefully. Cancelling it again also cancels the
         handlers.
         """
-        return await self._run(handler, self._plan_calls(None, per_key=False), handle_signals)
+        with base.logging_failure(self._group_name):
+            return await self._run(handler, self._plan_calls(None, per_key=False), handle_signals)
 
     async def run_batches(
         self,
@@ -110,8 +114,9 @@ class AsyncConsumer(BaseConsumer[Result]):
         handle_signals: bool = True,
     ) -> StopReport:
         """See `run` and `Consumer.run_batches`."""
-        plan = self._plan_calls(check.count("max_messages", max_messages), per_key)
-        return await self._run(handler, plan, handle_signals)
+        with base.logging_failure(self._group_name):
+            plan = self._plan_calls(check.count("max_messages", max_messages), per_key)
+            return await self._run(handler, plan, handle_signals)
 
     def receive(
         self, max_messages: int = 1, *, timeout: Duration | None = None, in_order: bool = False
@@ -139,7 +144,7 @@ class AsyncConsumer(BaseConsumer[Result]):
         _bridge.flush_telemetry()
 
     async def __aenter__(self) -> Self:
-        with self._entering():
+        with base.logging_failure(self._group_name), self._entering():
             await self.start()
         return self
 
@@ -193,22 +198,19 @@ class AsyncConsumer(BaseConsumer[Result]):
         self, limit: int, in_order: bool, timeout: float, owner: int
     ) -> list[Delivery]:
         await self.start()
-        deadline = time.monotonic() + timeout
+        deadline = _bridge.now() + timeout
         while True:
             # Yield before taking messages, so that a cancellation here has none to put back.
             await asyncio.sleep(0)
             native = self._open_on_loop()
-            operation = native.receive(limit, in_order)
+            operation = native.receive(limit, in_order, deadline - _bridge.now())
             try:
                 # The loop that runs the callbacks can end while this one waits.
-                interval = base.CHECK_INTERVAL if self._callbacks else float("inf")
-                while not await _bridge.wait_async(
-                    operation, min(interval, deadline - time.monotonic())
-                ):
-                    if time.monotonic() >= deadline:
-                        return []
+                interval = base.CHECK_INTERVAL if self._callbacks else None
+                while not await _bridge.wait_async(operation, interval):
                     self._serve_callbacks(native)
-                if batches := operation.result():
+                batches = operation.result()
+                if batches or _bridge.now() >= deadline:
                     return self._deliver(batches, owner)
             finally:
                 operation.cancel()
@@ -216,8 +218,8 @@ class AsyncConsumer(BaseConsumer[Result]):
     async def _run(
         self, handler: Callable[[Any], object], plan: CallPlan, signals: bool
     ) -> StopReport:
-        self._check_callable("handler", handler)
         check.instance("handle_signals", signals, bool)
+        watched = _warn_if_blocking(handler, self._group_name)
         runner = asyncio.current_task()
         workers = [_Worker(runner) for _ in range(plan.concurrency)]
 
@@ -228,12 +230,12 @@ class AsyncConsumer(BaseConsumer[Result]):
                     self._note_replaced(worker.cancelled_batch)
                     workers[index] = _Worker(runner)
                 elif worker.task is None or (worker.task.done() and not worker.has_stopped):
-                    work = _django.run_with_own_thread(self._work, worker, native, handler, plan)
+                    work = _django.run_with_own_thread(self._work, worker, native, watched, plan)
                     worker.task = _spawn(work)
                 elif worker.batch is not None and worker.batch.is_interrupted():
                     worker.cancel()
 
-        with stop_on_signals(*[self] if signals else []):
+        with self._running(handler), stop_on_signals(*[self] if signals else []):
             native = self._open()
             stopped = native.stopped()
             try:
@@ -264,9 +266,9 @@ class AsyncConsumer(BaseConsumer[Result]):
         task, yield_at = asyncio.current_task(), 0.0
         assert task is not None
         while not task.cancelling():
-            if time.monotonic() >= yield_at:
+            if _bridge.now() >= yield_at:
                 await asyncio.sleep(0)
-                yield_at = time.monotonic() + _TIME_SLICE
+                yield_at = _bridge.now() + _TIME_SLICE
             try:
                 operation = native.receive_for_handler(limit or 1, plan.concurrency, plan.per_key)
                 if operation.poll():
@@ -316,6 +318,31 @@ def _spawn(coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
     return task
 
 
+def _warn_if_blocking(handler: Callable[[Any], object], name: GroupName) -> Callable[[Any], object]:
+    """Wraps a plain function, to warn once if it blocks the loop and returns nothing to await."""
+    if inspect.iscoroutinefunction(handler):
+        return handler
+    has_warned = False
+
+    def call(argument: object) -> object:
+        nonlocal has_warned
+        result = None
+        started_at = _bridge.now()
+        try:
+            result = handler(argument)
+        finally:
+            seconds = _bridge.now() - started_at
+            if seconds >= _NOTICEABLE_BLOCK and not has_warned and not inspect.isawaitable(result):
+                has_warned = True
+                message = "handler blocked the event loop"
+                hint = "use async def and async libraries, or run this handler in rsc.Consumer"
+                fields = {**name._asdict(), "blocked_ms": f"{seconds * 1000:.0f}", "hint": hint}
+                _bridge.log(base.logger, logging.WARNING, message, fields)
+        return result
+
+    return call
+
+
 @types.coroutine
 def _in_own_context(coroutine: Coroutine[Any, Any, None]) -> Generator[Any, Any, None]:
     """Isolates the coroutine's context variables as a task would, at a fraction of the cost."""
@@ -346,7 +373,7 @@ async def _call(function: Callable[[Any], object], argument: object) -> None:
         if uses_django:
             await _django.close_connections_async()
     if result is not None:
-        base.check_result(result, is_async=True)
+        check_result(result, is_async=True)
 
 
 async def _serve_callbacks(

@@ -1,10 +1,12 @@
 """The settings and behaviour that the synchronous and asyncio consumers share."""
 
+import contextlib
 import contextvars
 import inspect
 import logging
+import os
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any, Generic, Literal, TypeAlias, TypeVar
 
@@ -13,6 +15,7 @@ from . import _checks as check
 from ._checks import Duration, Path
 from ._client import Client
 from ._message import Delivery, Shard, caller, describe, fail, is_crash, pulled
+from ._results import UnrunnableError
 from ._settings import Credentials, RedisSettings, Urls, connection, native_options
 from ._tracing import GroupName
 from .errors import ClosedError, ConfigError, Declined, ForkError
@@ -102,10 +105,6 @@ class ConsumerHealth:
         Use it for a readiness probe: a wrong address fails it, and a later outage does not.
         """
         return self.not_ready_reason is None
-
-
-class UnrunnableError(TypeError):
-    """A handler or callback is of a kind whose body the consumer would never run."""
 
 
 class BaseConsumer(Client[_native.Consumer], Generic[R]):
@@ -243,6 +242,12 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
         }
         super().__init__(_native.Consumer, settings)
         self._group_name = GroupName(stream, group)
+        # These tell the group from one with the same names in another deployment.
+        self._coordinators = set(
+            check.texts("coordinator", coordinator or os.getenv("RSC_COORDINATOR", "").split(","))
+        )
+        # The handler of each `run` in progress.
+        self._handlers: list[object] = []
         self._concurrency = concurrency
         self._order = order
         # The batches of replaced handlers, for the health report. Some may have returned since.
@@ -287,6 +292,23 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
                 raise TypeError(f"{name} must not be a generator function")
             if inspect.iscoroutinefunction(code) and not self._is_async:
                 raise TypeError(f"{name} is an async function; use AsyncConsumer")
+
+    @contextlib.contextmanager
+    def _running(self, handler: object) -> Iterator[None]:
+        """Checks the handler of a `run`, and refuses other handlers until the block ends."""
+        self._check_callable("handler", handler)
+        # Of two threads that race, the first one to append wins.
+        self._handlers.append(handler)
+        try:
+            if self._handlers[0] != handler:
+                raise two_handlers_error(self._group_name)
+            yield
+        finally:
+            self._handlers.remove(handler)
+
+    def _is_in_group_of(self, other: "BaseConsumer[Any]") -> bool:
+        is_same_deployment = not self._coordinators.isdisjoint(other._coordinators)
+        return is_same_deployment and self._group_name == other._group_name
 
     def _plan_calls(self, batch_limit: int | None, per_key: bool) -> CallPlan:
         """Checks `per_key`, and applies the default concurrency for the kind of handler."""
@@ -382,15 +404,23 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
         return StopReport(*report)
 
 
-def check_result(result: object, *, is_async: bool) -> None:
-    """Rejects a return value that shows that the function's work has not been done."""
-    if inspect.iscoroutine(result):
-        result.close()
-    elif not (inspect.isgenerator(result) or inspect.isasyncgen(result)):
-        if is_async or not inspect.isawaitable(result):
-            return
-    hint = "await it" if is_async else "use AsyncConsumer for async code"
-    raise UnrunnableError(f"a handler or callback returned {type(result).__name__}; {hint}")
+def two_handlers_error(name: GroupName) -> ConfigError:
+    return ConfigError(
+        f"group {name.group} of stream {name.stream} has two handlers, so each would get only some "
+        "of the messages, whatever their type; write one handler that looks at the type, or give "
+        "each handler its own group"
+    )
+
+
+@contextlib.contextmanager
+def logging_failure(name: GroupName | None) -> Iterator[None]:
+    """Logs the error that ends the block, because a task or a future keeps it until it is asked."""
+    try:
+        yield
+    except Exception as error:
+        fields = name._asdict() if name else {}
+        _bridge.log(logger, logging.ERROR, "consumer failed", {**fields, "error": describe(error)})
+        raise
 
 
 def shard_of(call: _native.Call) -> Shard:

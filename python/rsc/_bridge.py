@@ -122,12 +122,17 @@ def _wake() -> None:
                 wake()
 
 
+def now() -> float:
+    """Returns the seconds of a monotonic clock. freezegun stops `time.monotonic`, but not this."""
+    return time.clock_gettime(time.CLOCK_MONOTONIC)
+
+
 def wait(operation: _native.Operation[object], timeout: float = float("inf")) -> bool:
     """Blocks until the operation is done, and returns `False` on a timeout."""
     if operation.poll():
         return True
     interval = _longest_sleep()
-    deadline, done = time.monotonic() + timeout, threading.Lock()
+    deadline, done = now() + timeout, threading.Lock()
     done.acquire()
     waiters = _state().waiters
     try:
@@ -136,7 +141,7 @@ def wait(operation: _native.Operation[object], timeout: float = float("inf")) ->
             waiters[operation.id] = done.release
             if operation.poll():
                 return True
-            if (remaining := deadline - time.monotonic()) <= 0:
+            if (remaining := deadline - now()) <= 0:
                 return False
             done.acquire(timeout=min(remaining, interval))
     finally:

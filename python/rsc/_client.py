@@ -4,7 +4,6 @@ import asyncio
 import atexit
 import contextlib
 import sys
-import time
 import weakref
 from collections.abc import Iterator
 from typing import Any, Generic, TypeVar
@@ -86,12 +85,12 @@ def _stop_all() -> None:
     """
     natives = [client._native for ref in _started.valuerefs() if (client := ref())]
     consumers = [native for native in natives if isinstance(native, _native.Consumer)]
-    deadline = time.monotonic() + _EXIT_TIMEOUT
+    deadline = _bridge.now() + _EXIT_TIMEOUT
     for consumer in consumers:
         _stop_unless_forked(consumer)
     for consumer in consumers:
         with contextlib.suppress(ForkError):
-            _bridge.wait(consumer.stopped(), deadline - time.monotonic())
+            _bridge.wait(consumer.stopped(), deadline - _bridge.now())
     _bridge.flush_telemetry(is_exiting=True)
     # The interpreter clears `sys` last, and even if a daemon thread keeps other modules alive.
     vars(sys)["_rsc_finalizer"] = _native.Finalizer()

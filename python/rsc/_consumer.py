@@ -3,7 +3,6 @@
 import contextlib
 import logging
 import threading
-import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Self
@@ -14,6 +13,7 @@ from . import _checks as check
 from ._base_consumer import BaseConsumer, CallPlan, ConsumerHealth, StopReport
 from ._checks import Duration
 from ._message import Delivery, Message, caller, received
+from ._results import check_result
 from ._signals import stop_on_signals
 from ._tracing import GroupName
 from .errors import ClosedError, ForkError
@@ -62,15 +62,21 @@ class Consumer(BaseConsumer[None]):
         As in a `ThreadPoolExecutor`, the threads inherit no context variables from the caller, and
         each keeps its own between calls.
 
+        An error that ends this call is also logged.
+
         Args:
             handle_signals: Whether to apply `stop_on_signals`.
 
         Raises:
+            ConfigError: The consumer is already running another handler.
+            TypeError: The handler has returned work instead of doing it: a coroutine, a future or a
+                lazy iterator, or a collection with one. Its messages are not acknowledged.
             StartError: See `start`.
             RejectedError: The coordinator permanently rejected the consumer.
             Error: A background task of the consumer has failed.
         """
-        return self._run(handler, self._plan_calls(None, per_key=False), handle_signals)
+        with base.logging_failure(self._group_name):
+            return self._run(handler, self._plan_calls(None, per_key=False), handle_signals)
 
     def run_batches(
         self,
@@ -95,8 +101,9 @@ class Consumer(BaseConsumer[None]):
         Raises:
             ConfigError: `per_key` is combined with `order="shard"`.
         """
-        plan = self._plan_calls(check.count("max_messages", max_messages), per_key)
-        return self._run(handler, plan, handle_signals)
+        with base.logging_failure(self._group_name):
+            plan = self._plan_calls(check.count("max_messages", max_messages), per_key)
+            return self._run(handler, plan, handle_signals)
 
     def receive(
         self, max_messages: int = 1, *, timeout: Duration | None = None, in_order: bool = False
@@ -120,16 +127,11 @@ class Consumer(BaseConsumer[None]):
         )
         seconds = self._receive_timeout(timeout)
         self.start()
-        deadline = time.monotonic() + seconds
+        deadline = _bridge.now() + seconds
         while True:
-            operation = self._open().receive(*limits)
-            try:
-                if not _bridge.wait(operation, deadline - time.monotonic()):
-                    return []
-                if batches := operation.result():
-                    return self._deliver(batches, caller())
-            finally:
-                operation.cancel()
+            batches = _bridge.result(self._open().receive(*limits, deadline - _bridge.now()))
+            if batches or _bridge.now() >= deadline:
+                return self._deliver(batches, caller())
 
     def health(self) -> ConsumerHealth:
         """Returns a health report. Queries Redis for each shard's lag."""
@@ -171,7 +173,6 @@ class Consumer(BaseConsumer[None]):
             )
 
     def _run(self, handler: Callable[[Any], None], plan: CallPlan, signals: bool) -> StopReport:
-        self._check_callable("handler", handler)
         check.instance("handle_signals", signals, bool)
 
         def work(worker: _Worker) -> None:
@@ -198,7 +199,7 @@ class Consumer(BaseConsumer[None]):
             else:
                 self._note_replaced(batch)
 
-        with stop_on_signals(*[self] if signals else []):
+        with self._running(handler), stop_on_signals(*[self] if signals else []):
             native = self._open()
             try:
                 # The threads of many consumers would take CPU time from their starts.
@@ -214,10 +215,10 @@ class Consumer(BaseConsumer[None]):
             except BaseException:
                 self.close()
                 raise
-            deadline = time.monotonic() + base.WORKER_GRACE
+            deadline = _bridge.now() + base.WORKER_GRACE
             for worker in workers:
                 if worker.thread:
-                    worker.thread.join(max(0, deadline - time.monotonic()))
+                    worker.thread.join(max(0, deadline - _bridge.now()))
         _bridge.flush_telemetry()
         return self._report(stopped.result())
 
@@ -263,7 +264,7 @@ def _call(function: Callable[[Any], object], argument: object) -> None:
     finally:
         _django.close_connections()
     if result is not None:
-        base.check_result(result, is_async=False)
+        check_result(result, is_async=False)
 
 
 def _serve_callbacks(native: _native.Consumer, name: GroupName, callbacks: base.Callbacks) -> None:

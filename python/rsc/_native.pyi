@@ -147,7 +147,7 @@ class Consumer:
 
     def has_failed(self) -> bool: ...
     def started(self) -> Operation[bool]: ...
-    def receive(self, max: int, in_order: bool) -> Operation[list[Batch]]:
+    def receive(self, max: int, in_order: bool, seconds: float) -> Operation[list[Batch]]:
         """Gives one batch per message. Try again if there is none."""
 
     def receive_for_handler(

@@ -1,13 +1,14 @@
 """Runs the consumers of several streams in one process."""
 
 import asyncio
+import itertools
 from collections.abc import Callable, Mapping
 from typing import Any, TypeVar
 
 from . import _bridge
 from . import _checks as check
 from ._async_consumer import AsyncConsumer, Result
-from ._base_consumer import BaseConsumer, StopReport
+from ._base_consumer import BaseConsumer, CallPlan, StopReport, logging_failure, two_handlers_error
 from ._consumer import Consumer
 from ._signals import stop_on_signals
 
@@ -33,15 +34,18 @@ def run_all(
 
     Returns:
         The report of each consumer, in the order of `handlers`.
+
+    Raises:
+        ConfigError: Two consumers of one stream and group have different handlers.
     """
-    _check_arguments(Consumer, handlers, max_messages, handle_signals)
-    plans = {consumer: consumer._plan_calls(max_messages, per_key) for consumer in handlers}
+    plans = _plan_calls(Consumer, handlers, max_messages, per_key, handle_signals)
     reports: dict[Consumer, StopReport] = {}
     errors: list[BaseException] = []
 
     def run(consumer: Consumer) -> None:
         try:
-            reports[consumer] = consumer._run(handlers[consumer], plans[consumer], False)
+            with logging_failure(consumer._group_name):
+                reports[consumer] = consumer._run(handlers[consumer], plans[consumer], False)
         except BaseException as error:
             errors.append(error)
             _stop_all(handlers)
@@ -70,14 +74,14 @@ async def async_run_all(
     handle_signals: bool = True,
 ) -> list[StopReport]:
     """Like `run_all`, for asyncio. Cancelling it stops all consumers gracefully."""
-    _check_arguments(AsyncConsumer, handlers, max_messages, handle_signals)
-    plans = {consumer: consumer._plan_calls(max_messages, per_key) for consumer in handlers}
+    plans = _plan_calls(AsyncConsumer, handlers, max_messages, per_key, handle_signals)
     reports: dict[AsyncConsumer, StopReport] = {}
     errors: list[BaseException] = []
 
     async def run(consumer: AsyncConsumer) -> None:
         try:
-            reports[consumer] = await consumer._run(handlers[consumer], plans[consumer], False)
+            with logging_failure(consumer._group_name):
+                reports[consumer] = await consumer._run(handlers[consumer], plans[consumer], False)
         except BaseException as error:
             # A `SystemExit` that left its task would end the event loop before the others drain.
             errors.append(error)
@@ -90,16 +94,26 @@ async def async_run_all(
     return [reports[consumer] for consumer in handlers]
 
 
-def _check_arguments(
-    kind: type[C], handlers: Mapping[C, object], max_messages: object, handle_signals: object
-) -> None:
-    if not isinstance(handlers, Mapping):
-        raise check.wrong_type("handlers", "a mapping of consumers to handlers", handlers)
-    for consumer, handler in handlers.items():
-        check.instance("each key of handlers", consumer, kind)
-        consumer._check_callable("handler", handler)
-    check.optional_count("max_messages", max_messages)
-    check.instance("handle_signals", handle_signals, bool)
+def _plan_calls(
+    kind: type[C],
+    handlers: Mapping[C, object],
+    max_messages: int | None,
+    per_key: bool,
+    handle_signals: bool,
+) -> dict[C, CallPlan]:
+    """Checks all arguments before any consumer starts."""
+    with logging_failure(None):
+        if not isinstance(handlers, Mapping):
+            raise check.wrong_type("handlers", "a mapping of consumers to handlers", handlers)
+        for consumer, handler in handlers.items():
+            check.instance("each key of handlers", consumer, kind)
+            consumer._check_callable("handler", handler)
+        for first, second in itertools.combinations(handlers, 2):
+            if first._is_in_group_of(second) and handlers[first] != handlers[second]:
+                raise two_handlers_error(first._group_name)
+        check.optional_count("max_messages", max_messages)
+        check.instance("handle_signals", handle_signals, bool)
+        return {consumer: consumer._plan_calls(max_messages, per_key) for consumer in handlers}
 
 
 def _stop_all(handlers: Mapping[C, object]) -> None:

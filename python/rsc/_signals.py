@@ -23,9 +23,9 @@ _pid = os.getpid()
 def stop_on_signals(*consumers: BaseConsumer[Any]) -> Iterator[None]:
     """Makes SIGINT and SIGTERM stop the consumers gracefully while the block runs.
 
-    A second signal ends the wait for the drain, and raises `KeyboardInterrupt` or `SystemExit`.
-    Signal handlers of the application or its server are still called. This has no effect outside
-    the main thread.
+    If the application or its server has a handler for the signal, that is still called, and it
+    alone decides what a second signal does. Otherwise a second signal ends the wait for the drain,
+    and raises `KeyboardInterrupt` or `SystemExit`. This has no effect outside the main thread.
     """
     for consumer in consumers:
         if not isinstance(consumer, BaseConsumer):
@@ -69,19 +69,25 @@ class _Handler:
             return
         is_repeated = all(consumer._is_signalled for consumer in _consumers)
         for consumer in _consumers:
-            consumer._is_signalled, consumer._is_abandoned = True, is_repeated
+            consumer._is_signalled = True
             consumer.stop()
-        if is_repeated:
-            _interrupt(number, frame)
-            return
-        # The handlers of Python and `asyncio.run` would interrupt the drain.
-        # The latter is a `functools.partial` of a method of `asyncio.Runner`.
-        owner = getattr(getattr(self.previous, "func", None), "__self__", None)
-        is_default = self.previous is signal.default_int_handler or isinstance(
-            owner, asyncio.Runner
-        )
-        if callable(self.previous) and not is_default:
+        if _is_from_application(self.previous):
+            # A server's worker often gets two signals for one shutdown: one for its process group,
+            # and one from its parent.
             self.previous(number, frame)
+        elif is_repeated and was_active:
+            # If this handler is not active, a later one of the application has called it.
+            for consumer in _consumers:
+                consumer._is_abandoned = True
+            _interrupt(number, frame)
+
+
+def _is_from_application(handler: object) -> bool:
+    """Excludes the handlers of Python and `asyncio.run`, which would interrupt the drain."""
+    # That of `asyncio.run` is a `functools.partial` of a method of `asyncio.Runner`.
+    owner = getattr(getattr(handler, "func", None), "__self__", None)
+    is_default = handler is signal.default_int_handler or isinstance(owner, asyncio.Runner)
+    return callable(handler) and not is_default
 
 
 def _interrupt(number: int, frame: FrameType | None) -> None:

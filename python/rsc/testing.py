@@ -9,7 +9,6 @@ import contextlib
 import inspect
 import json
 import os
-import time
 import urllib.error
 import urllib.request
 from collections.abc import Awaitable, Callable
@@ -141,10 +140,10 @@ class Deployment:
         for client in self._clients:
             client._is_closed = True
             client._stop()
-        deadline = time.monotonic() + _STOP_TIMEOUT
+        deadline = _bridge.now() + _STOP_TIMEOUT
         for client in self._clients:
             if client._native:
-                _bridge.wait(client._native.stopped(), deadline - time.monotonic())
+                _bridge.wait(client._native.stopped(), deadline - _bridge.now())
         _bridge.flush_telemetry()
 
 

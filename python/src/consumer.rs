@@ -2,10 +2,12 @@
 
 use std::future::ready;
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use pyo3::prelude::*;
 use rsc_client::StartError;
 use rsc_client::consumer::{self, ConsumerBuilder, Receiver, ShardHealth};
+use tokio::time::timeout;
 
 use crate::batch::{GroupName, Received, Work};
 use crate::callbacks::{Call, Calls};
@@ -122,10 +124,14 @@ impl Consumer {
         Ok(Operation::poll_or_spawn(self.lifecycle.process, started))
     }
 
-    fn receive(&self, max: usize, in_order: bool) -> Result<Operation, Failure> {
+    /// Gives no batches after `seconds`. Python's own timers stop in a test that freezes time.
+    fn receive(&self, max: usize, in_order: bool, seconds: f64) -> Result<Operation, Failure> {
+        let limit = Duration::try_from_secs_f64(seconds.max(0.0)).unwrap_or(Duration::MAX);
         self.receive_with(move |receiver| async move {
-            let deliveries =
-                if in_order { receiver.receive_in_order(max).await } else { receiver.receive(max).await };
+            let receiving = async {
+                if in_order { receiver.receive_in_order(max).await } else { receiver.receive(max).await }
+            };
+            let Ok(deliveries) = timeout(limit, receiving).await else { return Some(Vec::new()) };
             Some(deliveries?.into_iter().map(Work::Pulled).collect())
         })
     }

@@ -1,23 +1,31 @@
 """What is particular to Python's handlers and callbacks. The conformance suite has the rest."""
 
 import asyncio
+import concurrent.futures
+import contextlib
 import contextvars
 import ctypes
 import functools
+import itertools
 import logging
 import math
+import sqlite3
 import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
+from multiprocessing.pool import ThreadPool
 from pathlib import Path
 from typing import Any
+from unittest.mock import MagicMock
 
 import pytest
-from servers import wait_until
+from servers import REDIS_SERVER, RSC, wait_until
 from support import SHORT_LEASE, Stream, in_thread, number, running
 
 import rsc
+from rsc._results import check_result
+from rsc.testing import Deployment
 
 
 def as_kind(kind: str, function: Callable[[Any], None]) -> Any:
@@ -269,6 +277,16 @@ async def forgets_await(message: object) -> object:
     return coroutine_function(message)
 
 
+async def returns_task(_: object) -> object:
+    return asyncio.create_task(asyncio.sleep(0))
+
+
+def finished_future(_: object = None) -> concurrent.futures.Future[None]:
+    future = concurrent.futures.Future[None]()
+    future.set_result(None)
+    return future
+
+
 @pytest.mark.parametrize(
     ("api", "handler"),
     [
@@ -280,15 +298,118 @@ async def forgets_await(message: object) -> object:
         ("consumer", "not callable"),
         ("async_consumer", lambda message: generator_function(message)),
         ("async_consumer", forgets_await),
+        ("async_consumer", returns_task),
+        ("async_consumer", finished_future),
+        ("async_consumer", generator_function),
+        ("consumer", finished_future),
     ],
 )
 def test_never_acknowledges_a_handler_that_did_not_run(
-    stream: Stream, api: str, handler: object
+    stream: Stream, api: str, handler: object, caplog: pytest.LogCaptureFixture
 ) -> None:
     stream.publish("a")
     with pytest.raises(TypeError), running(getattr(stream, api)(max_deliveries=1), handler) as run:
         run.result(60)
     assert not stream.is_consumed()
+    [error] = [record for record in caplog.records if record.levelno == logging.ERROR]
+    assert vars(error)["rsc_fields"]["stream"] == stream.name and "handler" in error.getMessage()
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_recognizes_unfinished_work(is_async: bool) -> None:
+    with ThreadPool(1) as pool, concurrent.futures.ThreadPoolExecutor() as executor:
+        for result in (
+            map(str, "a"),
+            filter(str, "a"),
+            zip("a", map(str, "a"), strict=True),
+            itertools.starmap(str, ["a"]),
+            executor.map(str, "a"),
+            pool.apply_async(str),
+            pool.imap(str, "a"),
+            [*[None] * 10_000, coroutine_function(0), coroutine_function(1)],
+            {finished_future()},
+            {finished_future(): "a"},
+            {"a": (coroutine_function(0),)}.values(),
+            concurrent.futures.wait([concurrent.futures.Future[None]()], timeout=0),
+        ):
+            with pytest.raises(TypeError, match=f"returned {type(result).__name__}"):
+                check_result(result, is_async=is_async)
+
+
+def test_accepts_ordinary_results() -> None:
+    class AwaitableModel:
+        def __await__(self) -> Iterator[None]:
+            yield
+
+    cycle: list[object] = []
+    cycle.append(cycle)
+    waited = concurrent.futures.wait([finished_future()])
+    with contextlib.closing(sqlite3.connect(":memory:")) as database:
+        cursor = database.execute("SELECT 1")
+        for result in cursor, MagicMock(), MagicMock(spec=list), [{"id": 1}], "a", cycle, waited:
+            check_result(result, is_async=False)
+        assert cursor.fetchall() == [(1,)]
+    check_result([AwaitableModel()], is_async=True)
+
+
+def run_all(kind: str, handlers: Any, **options: Any) -> None:
+    if kind == "consumer":
+        rsc.run_all(handlers, **options)
+    else:
+        asyncio.run(rsc.async_run_all(handlers, **options))
+
+
+def test_refuses_two_handlers_for_one_group(
+    stream: Stream, kind: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    stream.publish("a")
+    first, second = getattr(stream, kind)(), getattr(stream, kind)()
+    # If the call is accepted, it returns at once.
+    first.stop()
+    second.stop()
+    with pytest.raises(rsc.ConfigError, match="give each handler its own group"):
+        run_all(kind, {first: print, second: repr})
+    run_all(kind, {first: print, second: print})
+
+    consumer = getattr(stream, kind)()
+    with running(consumer, print):
+        wait_until(stream.is_consumed)
+        with pytest.raises(rsc.ConfigError), running(consumer, repr) as second_run:
+            second_run.result(10)
+    assert caplog.text.count("has two handlers") == 2
+
+
+def test_warns_once_of_consumers_that_share_a_group(
+    stream: Stream, new_stream: Callable[..., Stream], caplog: pytest.LogCaptureFixture
+) -> None:
+    warning = "two consumers of one group in this process"
+    with Deployment(rsc=RSC, redis_server=REDIS_SERVER) as other_deployment:
+        namesake = other_deployment.create_stream(stream.name, stream.group).consumer()
+        with stream.consumer() as replaced, namesake, new_stream().consumer():
+            replaced.stop()
+            with stream.consumer():
+                pass
+            namesake.stop()
+            rsc.run_all({replaced: print, namesake: lambda _: None})
+    assert warning not in caplog.text
+    with stream.consumer(), stream.consumer(), stream.consumer():
+        pass
+    assert caplog.text.count(warning) == 1
+
+
+@pytest.mark.parametrize("returns_coroutine", [False, True])
+def test_warns_once_of_a_plain_handler_that_blocks_the_loop(
+    stream: Stream, caplog: pytest.LogCaptureFixture, returns_coroutine: bool
+) -> None:
+    stream.publish("abc")
+
+    def handle(_: rsc.Message) -> object:
+        time.sleep(0.05)
+        return asyncio.sleep(0) if returns_coroutine else None
+
+    with running(stream.async_consumer(), handle):
+        wait_until(stream.is_consumed)
+    assert caplog.text.count("blocked the event loop") == (0 if returns_coroutine else 1)
 
 
 def test_run_raises_system_exit_of_a_handler(stream: Stream, kind: str) -> None:
@@ -317,10 +438,7 @@ def test_run_all_stops_the_other_consumers_before_it_raises(
         getattr(fatal, kind)(): exit_program,
     }
     with pytest.raises(SystemExit, match="3"):
-        if kind == "consumer":
-            rsc.run_all(handlers, max_messages=10)
-        else:
-            asyncio.run(rsc.async_run_all(handlers, max_messages=10))
+        run_all(kind, handlers, max_messages=10)
     assert healthy.is_consumed() and healthy.has_left("m")
 
 

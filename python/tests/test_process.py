@@ -262,6 +262,43 @@ def test_signal_stops_all_consumers_and_reaches_the_application(
     assert Program.start(servers, stream, source).finish() == "application\n"
 
 
+def test_second_signal_goes_only_to_a_server_that_handles_it(
+    servers: Servers, stream: Stream
+) -> None:
+    stream.publish("a")
+    source = """
+        import contextlib, fastapi, uvicorn
+
+        async def handle(message):
+            print("started")
+            while not os.path.exists("resume"):
+                await asyncio.sleep(0.01)
+
+        @contextlib.asynccontextmanager
+        async def lifespan(app):
+            task = asyncio.create_task(rsc.AsyncConsumer(*ARGS, **URLS).run(handle))
+            yield
+            print("shutting down")
+            print(await task)
+
+        class Server(uvicorn.Server):
+            def handle_exit(self, number, frame):
+                super().handle_exit(number, frame)
+                os.write(1, b"server was signalled")
+
+        Server(uvicorn.Config(fastapi.FastAPI(lifespan=lifespan), port=0)).run()
+    """
+    program = Program.start(servers, stream, source)
+    program.wait_for("started")
+    program.process.terminate()
+    program.wait_for("shutting down")
+    program.process.terminate()
+    wait_until(lambda: program.output().count("signalled") == 2 or program.process.poll())
+    (servers.directory / "resume").touch()
+    assert "drained=[0]" in program.finish(-signal.SIGTERM)
+    assert stream.is_consumed()
+
+
 @pytest.mark.parametrize("fork", FORKS)
 def test_producer_restarts_after_fork(servers: Servers, stream: Stream, fork: str) -> None:
     source = """

@@ -7,6 +7,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from freezegun import freeze_time
 from redis import Redis
 from servers import REDIS_SERVER, ROOT, RSC, Servers, is_listening, wait_until
 from support import Program
@@ -49,6 +50,9 @@ def test_is_killed(rsc_deployment):
 def test_runs_the_guide_and_cleans_up_after_a_kill(servers: Servers) -> None:
     guide = (ROOT / "docs/guides/testing.md").read_text()
     snippets = [block.split("```")[0] for block in guide.split("```python\n")[1:]]
+    [application] = [snippet for snippet in snippets if snippet.startswith("# shop.py")]
+    snippets.remove(application)
+    (servers.directory / "shop.py").write_text(application)
     source = "".join([*snippets, ENVIRONMENT_TEST, KILLED_TEST])
     (servers.directory / "test_guide.py").write_text(source)
     (programs := servers.directory / "bin").mkdir()
@@ -61,7 +65,7 @@ def test_runs_the_guide_and_cleans_up_after_a_kill(servers: Servers) -> None:
     for test in re.findall(r"^def (test_\w+)", source, re.MULTILINE):
         program.wait_for(f"::{test}")
     output = program.finish(-9)
-    assert output.count("PASSED") == 8 and "ERROR" not in output, output
+    assert output.count("PASSED") == 10 and "ERROR" not in output, output
     ports = [int(url.rpartition(":")[2]) for url in output.split("\nurls ")[1].split()]
     wait_until(lambda: not any(map(is_listening, ports)) and not list(temporary.glob("rsc-*")))
 
@@ -164,6 +168,16 @@ def test_reports_the_error_of_a_handler_in_another_process(
         return str(raised.value)
 
     wait_until(lambda: 'key "a": 1 message, last error: TypeError: int()' in timeout_text())
+
+
+def test_receive_times_out_while_time_is_frozen(deployment: Deployment) -> None:
+    stream = deployment.create_stream("frozen")
+    with freeze_time("2026-01-01"):
+        with stream.consumer() as consumer:
+            assert consumer.receive(timeout=0.1) == []
+        async_consumer = stream.async_consumer()
+        assert asyncio.run(async_consumer.receive(timeout=0.1)) == []
+        asyncio.run(async_consumer.close())
 
 
 def test_names_unread_keys_and_misspelt_names(deployment: Deployment) -> None:
