@@ -192,8 +192,8 @@ export interface Outgoing {
 /** Throws `TypeError` for a value of the wrong type. */
 export function encode({ key, data, fields }: Content): Outgoing {
   const encoded: Outgoing["fields"] = data === undefined ? [] : [["data", encodeData(data)]];
-  if (fields !== undefined) {
-    if (typeof fields !== "object" || fields === null || Array.isArray(fields) || json.lostKindOf(fields)) {
+  if (fields) {
+    if (typeof fields !== "object" || Array.isArray(fields) || json.lostKindOf(fields)) {
       throw new TypeError("fields must be an object with a property for each field");
     }
     if (data !== undefined && Object.hasOwn(fields, "data")) {

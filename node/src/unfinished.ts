@@ -41,7 +41,7 @@ export type Finishing<Argument, Result> = (
       ? unknown
       : "a handler must await its work, not return an Observable, a generator or an array of promises");
 
-/** A handler such as `() => totals.set(key, total)` returns the same growing collection from every call. */
+/** A handler such as `() => totals.set(key, total)` returns the same growing `Map` or `Set` from every call. */
 const acceptedCollections = new WeakSet<object>();
 
 /** Throws `TypeError` unless a call of `handler` can run its body. */
@@ -56,6 +56,10 @@ export function checkHandler(handler: unknown): void {
  */
 export function checkResult(result: unknown): void {
   if (!isObject(result) || acceptedCollections.has(result)) return;
+  // Other functions are ordinary results, such as a model class or a function that unsubscribes.
+  if (typeof result === "function" && types.isAsyncFunction(result)) {
+    throw new UnfinishedWorkError("the handler returned an async function; call it, and await it");
+  }
   let problem: string | undefined;
   const values = new Set([result]);
   for (const value of values) {
@@ -70,7 +74,7 @@ export function checkResult(result: unknown): void {
     problem ??= `the handler returned ${returned}, so its work may not have run; ${work.hint}`;
   }
   if (problem) throw new UnfinishedWorkError(problem);
-  if (isCollection(result)) acceptedCollections.add(result);
+  if (types.isMap(result) || types.isSet(result)) acceptedCollections.add(result);
 }
 
 /** Describes the unfinished work that `value` stands for, if any. */
@@ -78,9 +82,7 @@ export function workOf(value: object): { name: string; hint: string } | undefine
   if (hasMethod(value, "then")) return { name: "a promise", hint: "await each one" };
   if (isObservable(value)) return { name: "an Observable", hint: "use await lastValueFrom(...)" };
   if (isIterator(value)) return { name: "a generator or iterator", hint: "do the work in a loop" };
-  // Other functions are ordinary results, such as a model class or a function that unsubscribes.
-  if (typeof value === "function" && types.isAsyncFunction(value))
-    return { name: "an async function", hint: "call it, and await it" };
+  if (isOpenSubscription(value)) return { name: "a Subscription", hint: "use await lastValueFrom(...)" };
   return undefined;
 }
 
@@ -89,6 +91,12 @@ function isObservable(value: object): boolean {
   if (!hasMethod(value, "subscribe")) return false;
   const { observable = "@@observable" } = Symbol as { observable?: symbol };
   return hasMethod(value, "pipe") || hasMethod(value, observable);
+}
+
+function isOpenSubscription(value: object): boolean {
+  // A client of a message broker can have both too, and can also subscribe.
+  const isOpen = hasMethod(value, "unsubscribe") && "closed" in value && value.closed === false;
+  return isOpen && !hasMethod(value, "subscribe");
 }
 
 /** An iterator iterates over itself, unlike the cursor of a query that has run. */

@@ -33,6 +33,7 @@ test("a handler that returns unfinished work ends the run, and its message has n
   const cases: [Handler, RegExp][] = [
     [() => new Observable(), /returned an Observable/],
     [async () => ({ subscribe() {}, "@@observable"() {} }), /returned an Observable/],
+    [() => ({ closed: false, unsubscribe() {} }), /returned a Subscription/],
     [() => generate(), /returned a generator/],
     [() => generateAsync(), /returned a generator/],
     [() => save, /returned an async function/],
@@ -89,6 +90,8 @@ test("ordinary results are acknowledged", async () => {
     [{ id: 1 }, null, new User()],
     Object.assign(new User(), { orders: Promise.resolve([]) }),
     User,
+    new Map([["callback", save]]),
+    { closed: true, unsubscribe() {} },
     cycle,
     // A query builder, the cursor of a query, and a logger such as winston.
     { then: (resolve: () => void) => resolve() },
@@ -101,7 +104,19 @@ test("ordinary results are acknowledged", async () => {
   await orders.consume(({ data }) => results[data], { timeout: "60s" });
 });
 
-test("a collection that every call returns is searched once", async (context) => {
+test("an array that every call returns is searched each time", async () => {
+  await using deployment = await Deployment.start();
+  const orders = await deployment.createStream("orders");
+  for (const data of [false, true]) await orders.publish("a", data);
+  const pending: unknown[] = [];
+  const handle: Handler = ({ data }) => {
+    if (data) pending.push(save(data));
+    return pending;
+  };
+  await assert.rejects(orders.consume(handle, { timeout: "60s" }), /holds a promise/);
+});
+
+test("a Map that every call returns is searched once", async (context) => {
   await using deployment = await Deployment.start();
   const orders = await deployment.createStream("orders");
   for (const key of "abc") await orders.publish(key, 1);
@@ -151,7 +166,10 @@ test("other data is stored as JSON.stringify writes it", () => {
     page: { rows: [], [Symbol.asyncIterator]: generateAsync },
     bytes: Buffer.from("a"),
   };
-  assert.equal(createMessage({ key: "a", data }).text("data"), JSON.stringify(data));
+  // Alone, a plain value takes the encoder's quicker path.
+  for (const value of [data, ...Object.values(data), ...data.list]) {
+    assert.equal(createMessage({ key: "a", data: { value } }).text("data"), JSON.stringify({ value }));
+  }
   const cycle: unknown[] = [];
   cycle.push(cycle, cycle);
   assert.throws(() => createMessage({ key: "a", data: cycle }), /^TypeError: .*circular/);
@@ -176,6 +194,7 @@ test("a publish refuses arguments from which it would take nothing", async () =>
   }
   await assert.rejects(producer.publishBatch([message, { key: "a", data: NaN }]), TypeError);
   assert.deepEqual(await producer.publishBatch([]), []);
+  assert.equal(createMessage({ ...message, fields: false as never }).data, 1);
   assert.equal(await orders.isConsumed(), true);
   assert.equal((await producer.publishBatch(new Set([message]).values())).length, 1);
 });

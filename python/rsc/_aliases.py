@@ -103,9 +103,19 @@ def _first_keys(aliases: str | list[Any]) -> list[str]:
 
 
 def _was_read(field: _Field, parsed: object, stored: dict[str, object]) -> bool:
-    # A model's validator may have renamed the key.
-    is_set = field.name in getattr(parsed, "model_fields_set", ())
-    return is_set or any(key in stored for key in field.read_keys)
+    if any(key in stored for key in field.read_keys):
+        return True
+    # A validator that assigns the field afterwards also adds it to `model_fields_set`.
+    return _can_rename_keys(type(parsed)) and field.name in getattr(parsed, "model_fields_set", ())
+
+
+def _can_rename_keys(model: Any) -> bool:
+    """Returns whether code of the model sees the data before its fields are validated."""
+    if (decorators := getattr(model, "__pydantic_decorators__", None)) is None:
+        return False
+    validators = [*decorators.model_validators.values(), *decorators.root_validators.values()]
+    has_own_init = getattr(model, "__pydantic_custom_init__", False)
+    return has_own_init or any(validator.info.mode != "after" for validator in validators)
 
 
 def _is_stored_as(default: object, stored: object) -> bool:

@@ -419,7 +419,12 @@ def logging_failure(name: GroupName | None) -> Iterator[None]:
         yield
     except Exception as error:
         fields = name._asdict() if name else {}
-        _bridge.log(logger, logging.ERROR, "consumer failed", {**fields, "error": describe(error)})
+        _bridge.log(
+            logger,
+            logging.ERROR,
+            "failed to run the consumer",
+            {**fields, "error": describe(error)},
+        )
         raise
 
 

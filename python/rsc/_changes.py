@@ -31,7 +31,9 @@ class MaskedSecretError(Exception):
 
 def secret_types() -> tuple[type[Any], ...]:
     pydantic = sys.modules.get("pydantic")
-    return (pydantic.SecretStr, pydantic.SecretBytes, pydantic.Secret) if pydantic else ()
+    # `Secret` is new in pydantic 2.7.
+    names = "SecretStr", "SecretBytes", "Secret"
+    return tuple(getattr(pydantic, name) for name in names if hasattr(pydantic, name))
 
 
 def check_secrets(given: object, stored: object) -> None:

@@ -58,13 +58,18 @@ def _pydantic_converter(value_type: Any) -> Callable[[object], object] | None:
     declared = getattr(value_type, "__pydantic_serializer__", None)
     if declared is None:
         return None
-    # By default, a serializer turns NaN in a field of type `Any` into null, so copy it as pickle
-    # does, with another setting. With `defer_build`, `declared` only forwards to the serializer.
-    create, (schema, config, *others) = declared.to_python.__self__.__reduce__()
-    serializer = create(schema, {"ser_json_inf_nan": "constants", **(config or {})}, *others)
-    # `encode` notices only the usual mask, and a `Secret[T]` can have another.
-    is_secret = issubclass(value_type, _changes.secret_types())
-    may_have_other_masks = is_secret or "<function Secret." in repr(schema)
+    try:
+        # By default, a serializer turns NaN in a field of type `Any` into null, so copy it as
+        # pickle does, with another setting. With `defer_build`, `declared` only forwards to it.
+        create, (schema, config, *others) = declared.to_python.__self__.__reduce__()
+        serializer = create(schema, {"ser_json_inf_nan": "constants", **(config or {})}, *others)
+        # `encode` notices only the usual mask, and a `Secret[T]` can have another.
+        is_secret = issubclass(value_type, _changes.secret_types())
+        may_have_other_masks = is_secret or "<function Secret." in repr(schema)
+    except (AttributeError, TypeError, ValueError):
+        # That is no public interface of pydantic, and a change to it must not stop all publishing.
+        serializer = declared
+        may_have_other_masks = True
 
     def convert(value: object) -> object:
         # Validation expects the aliases, and may reject computed fields.

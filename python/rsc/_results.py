@@ -4,10 +4,9 @@ import asyncio
 import concurrent.futures
 import enum
 import functools
-import itertools
 import types
 from collections import deque
-from collections.abc import Awaitable, Coroutine, Iterable
+from collections.abc import Awaitable, Coroutine
 from typing import Any
 
 # A handler may return a huge collection, or one that contains itself.
@@ -45,7 +44,8 @@ def check_result(result: object, *, is_async: bool) -> None:
         if kind is _Kind.RESULT:
             continue
         if kind is _Kind.COLLECTION:
-            values += itertools.islice(_items(value), _MAX_INSPECTED_VALUES - len(values))
+            if room := _MAX_INSPECTED_VALUES - len(values):
+                values += _items(value)[:room]
             continue
         if isinstance(value, types.CoroutineType):
             # Otherwise Python warns of each one that it was never awaited.
@@ -74,12 +74,7 @@ def _kind_of(value_type: type, is_async: bool) -> _Kind:
     return _Kind.COLLECTION if issubclass(value_type, _COLLECTION_TYPES) else _Kind.RESULT
 
 
-def _items(collection: Any) -> Iterable[object]:
-    match collection:
-        case tuple((set(), set() as not_done)):
-            # The result of `asyncio.wait` or `concurrent.futures.wait`.
-            return not_done
-        case dict():
-            # Futures are often the keys.
-            return itertools.chain(collection, collection.values())
-    return iter(collection)
+def _items(collection: Any) -> list[object]:
+    """Returns a copy, because another handler may be changing a shared collection."""
+    # Futures are often the keys.
+    return [*collection, *collection.values()] if isinstance(collection, dict) else [*collection]

@@ -37,7 +37,8 @@ def stop_on_signals(*consumers: BaseConsumer[Any]) -> Iterator[None]:
     _consumers.extend(consumers)
     try:
         for number in {signal.SIGINT, signal.SIGTERM} - _installed.keys():
-            _installed[number] = _Handler(signal.getsignal(number) or signal.SIG_DFL)
+            previous = signal.getsignal(number) or signal.SIG_DFL
+            _installed[number] = _Handler(previous, _is_from_application(previous))
             signal.signal(number, _installed[number])
         yield
     finally:
@@ -52,11 +53,23 @@ def stop_on_signals(*consumers: BaseConsumer[Any]) -> Iterator[None]:
 @dataclass
 class _Handler:
     previous: Any
+    is_previous_from_application: bool
 
     def is_active(self, number: int) -> bool:
         return signal.getsignal(number) is self
 
     def __call__(self, number: int, frame: FrameType | None) -> None:
+        if self.is_previous_from_application:
+            # A server's worker often gets two signals for one shutdown: one for its process group,
+            # and one from its parent. The second can interrupt this call, and must not reach the
+            # server first, because uvicorn takes SIGINT after SIGTERM for a forced exit.
+            try:
+                self.previous(number, frame)
+            finally:
+                _forget_inherited()
+                if _installed.get(number) is self:
+                    _stop_consumers()
+            return
         was_active = self.is_active(number)
         _forget_inherited()
         if _installed.get(number) is not self or not _consumers:
@@ -68,18 +81,18 @@ class _Handler:
                 signal.raise_signal(number)
             return
         is_repeated = all(consumer._is_signalled for consumer in _consumers)
-        for consumer in _consumers:
-            consumer._is_signalled = True
-            consumer.stop()
-        if _is_from_application(self.previous):
-            # A server's worker often gets two signals for one shutdown: one for its process group,
-            # and one from its parent.
-            self.previous(number, frame)
-        elif is_repeated and was_active:
-            # If this handler is not active, a later one of the application has called it.
+        _stop_consumers()
+        # If this handler is not active, a later one of the application has called it.
+        if is_repeated and was_active:
             for consumer in _consumers:
                 consumer._is_abandoned = True
             _interrupt(number, frame)
+
+
+def _stop_consumers() -> None:
+    for consumer in _consumers:
+        consumer._is_signalled = True
+        consumer.stop()
 
 
 def _is_from_application(handler: object) -> bool:

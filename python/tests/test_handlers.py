@@ -336,6 +336,11 @@ def test_recognizes_unfinished_work(is_async: bool) -> None:
                 check_result(result, is_async=is_async)
 
 
+def test_refuses_the_result_of_a_wait_because_it_can_hide_a_failure() -> None:
+    with pytest.raises(TypeError, match="with Future"):
+        check_result(concurrent.futures.wait([finished_future()]), is_async=False)
+
+
 def test_accepts_ordinary_results() -> None:
     class AwaitableModel:
         def __await__(self) -> Iterator[None]:
@@ -343,10 +348,9 @@ def test_accepts_ordinary_results() -> None:
 
     cycle: list[object] = []
     cycle.append(cycle)
-    waited = concurrent.futures.wait([finished_future()])
     with contextlib.closing(sqlite3.connect(":memory:")) as database:
         cursor = database.execute("SELECT 1")
-        for result in cursor, MagicMock(), MagicMock(spec=list), [{"id": 1}], "a", cycle, waited:
+        for result in cursor, MagicMock(), MagicMock(spec=list), [{"id": 1}], "a", cycle:
             check_result(result, is_async=False)
         assert cursor.fetchall() == [(1,)]
     check_result([AwaitableModel()], is_async=True)

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from types import MappingProxyType
-from typing import Annotated, Any
+from typing import Annotated, Any, Self
 from uuid import UUID
 
 import pydantic
@@ -158,6 +158,20 @@ class Fee:
     cents: Annotated[int, Field(alias="inCents")] = 0
 
 
+class RoundedPrice(Price):
+    @pydantic.model_validator(mode="after")
+    def round_cents(self) -> Self:
+        self.cents = round(self.cents, -1)
+        return self
+
+
+class RenamedPrice(Price):
+    @pydantic.model_validator(mode="before")
+    @classmethod
+    def rename(cls, data: dict[str, int]) -> dict[str, int]:
+        return {"cents": data["inCents"]} if "inCents" in data else data
+
+
 PRICE = Price(cents=500)
 
 
@@ -165,6 +179,7 @@ PRICE = Price(cents=500)
     ("data", "path"),
     [
         (PRICE, "inCents"),
+        (RoundedPrice(cents=500), "inCents"),
         (Fee(500), "cents"),
         (holding(dict[int, list[Price | None]], {7: [None, PRICE]}), "held.7.1.inCents"),
         (pydantic.RootModel[list[Price]]([PRICE]), "0.inCents"),
@@ -185,6 +200,7 @@ def test_parse_fails_instead_of_ignoring_a_stored_value(data: object, path: str)
     "data",
     [
         Price(cents=0),
+        RenamedPrice(cents=500),
         holding(Fee, Fee(500)),
         holding(int, 500, 0, alias_generator=str.upper),
         holding(int, 500, Field(0, validation_alias="other"), populate_by_name=True),

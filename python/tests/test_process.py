@@ -262,6 +262,23 @@ def test_signal_stops_all_consumers_and_reaches_the_application(
     assert Program.start(servers, stream, source).finish() == "application\n"
 
 
+def test_signal_that_interrupts_the_stop_does_not_overtake_the_first(
+    servers: Servers, stream: Stream
+) -> None:
+    source = """
+        class Consumer(rsc.Consumer):
+            def stop(self):
+                Consumer.stop = rsc.Consumer.stop
+                signal.raise_signal(signal.SIGTERM)
+
+        for number in signal.SIGINT, signal.SIGTERM:
+            signal.signal(number, lambda number, _: print(signal.Signals(number).name))
+        with rsc.stop_on_signals(Consumer(*ARGS, **URLS)):
+            signal.raise_signal(signal.SIGINT)
+    """
+    assert Program.start(servers, stream, source).finish() == "SIGINT\nSIGTERM\n"
+
+
 def test_second_signal_goes_only_to_a_server_that_handles_it(
     servers: Servers, stream: Stream
 ) -> None:
