@@ -87,15 +87,26 @@ groups:
             or (max_over_time(rsc_group_problem[1m]) and on () max(rsc_group_metrics_complete) == 0)
           )
 
-      # A warning, because a stuck group and a full Redis each page by themselves. Once firing, it
-      # lasts down to 85%, so that a node at the threshold does not fire it again and again.
+      # A warning, because a stuck group and a full Redis each page by themselves. With a stream and a group,
+      # their shards are nearly full. Once firing, it lasts down to 85% or for five more minutes, so that a
+      # node at a threshold does not fire it again and again.
       - alert: RscRedisFillingUp
         expr: |
           (
             max(rsc_redis_memory_used_bytes / rsc_redis_memory_max_bytes) >= 0.9
             or (
               max(rsc_redis_memory_used_bytes / rsc_redis_memory_max_bytes) >= 0.85
-              and on () ALERTS{alertname="RscRedisFillingUp", alertstate="firing"}
+              and on () ALERTS{alertname="RscRedisFillingUp", stream="", alertstate="firing"}
+            )
+            or (
+              (
+                max by (stream, group) (rsc_redis_nearly_full_shards)
+                or (
+                  max by (stream, group) (max_over_time(rsc_redis_nearly_full_shards[5m]))
+                  and on (stream, group) ALERTS{alertname="RscRedisFillingUp", alertstate="firing"}
+                )
+              )
+              unless on (stream, group) ALERTS{alertname="RscRedisFull", alertstate="firing"}
             )
           )
           unless on () rsc:outage
@@ -103,8 +114,10 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: A Redis node uses {{ $value | humanizePercentage }} of its memory limit
-          description: Publishing stops when it is full. Run rsc health to see the largest streams and what holds them back.
+          summary: >-
+            {{ if $labels.stream }}{{ $labels.stream }} may soon refuse new messages, because {{ $labels.group }} is
+            filling Redis{{ else }}A Redis node uses {{ $value | humanizePercentage }} of its memory limit{{ end }}
+          description: Publishing stops if Redis fills up further. Run rsc health to see the largest streams and what holds them back.
           runbook_url: docs/runbooks/redis-full.md
 
       # Lost data. One loss usually affects many groups, so these alerts name none.

@@ -237,7 +237,7 @@ tests:
         eval_time: 45m
         exp_samples:
           - { labels: '{alertname="RscDown"}', value: 1 }
-  # Default retention keeps a node at 80%. Then a backlog fills it, and holds back retention. The
+  # A retention window keeps a node at 82%. Then a backlog fills it, and holds back retention. The
   # alert outlasts a dip to 87%. The other node has no limit.
   - interval: 15s
     input_series:
@@ -254,6 +254,25 @@ tests:
     promql_expr_test:
       - expr: count(ALERTS{alertname="RscRedisFillingUp", alertstate="firing"})
         eval_time: 19m
+        exp_samples:
+          - { labels: '{}', value: 1 }
+      - expr: *fired
+        eval_time: 45m
+        exp_samples:
+          - { labels: '{alertname="RscRedisFillingUp"}', value: 1 }
+  # A group's shards are nearly full for half a minute, and later for long, with a gap.
+  - interval: 15s
+    input_series:
+      - *up
+      - series: 'rsc_redis_nearly_full_shards{instance="a",stream="orders",group="billing"}'
+        values: '_x4 12x2 stale _x12 12x20 stale _x3 12x20 stale'
+    alert_rule_test:
+      - { alertname: RscRedisFillingUp, eval_time: 2m30s, exp_alerts: [] }
+      - { alertname: RscRedisFillingUp, eval_time: 5m45s, exp_alerts: [] }
+      - { alertname: RscRedisFillingUp, eval_time: 25m, exp_alerts: [] }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RscRedisFillingUp", alertstate="firing", stream="orders", group="billing"})
+        eval_time: 11m
         exp_samples:
           - { labels: '{}', value: 1 }
       - expr: *fired

@@ -131,7 +131,7 @@ fn record_retention(labels: &Labels<'_>, coordinator: &Coordinator, limit: usize
 }
 
 fn record_memory(labels: &Labels<'_>, coordinator: &Coordinator) {
-    for (node, memory) in coordinator.lag().node_memory() {
+    for (node, memory) in coordinator.memory().nodes() {
         let labels = labels.with("node", &node);
         if let MemoryUsage::Limited { used_bytes, .. } | MemoryUsage::Unlimited { used_bytes } = memory.usage
         {
@@ -142,7 +142,13 @@ fn record_memory(labels: &Labels<'_>, coordinator: &Coordinator) {
         }
         labels.set("rsc_redis_may_evict", memory.evicting_policy.is_some());
     }
-    for node in coordinator.lag().memory_problems(|_| true) {
+    for ((stream, group), count) in coordinator.memory().nearly_full_shards() {
+        labels
+            .with("stream", &stream)
+            .with("group", &group)
+            .set("rsc_redis_nearly_full_shards", count as f64);
+    }
+    for node in coordinator.memory().problems(|_| true) {
         for stream in node.largest_streams {
             let labels = labels
                 .with("node", &node.node)

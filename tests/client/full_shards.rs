@@ -7,8 +7,10 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use rsc_client::consumer::{self, ConsumerBuilder};
 use rsc_client::producer::{Message, Producer, PublishError};
+use rsc_client::{ConnectionSettings, RedisMode};
 use rsc_protocol::hash::shard_of;
-use rsc_testkit::{Cli, Daemon, RedisServer, Stream, wait_until};
+use rsc_protocol::keys::fence_key;
+use rsc_testkit::{Cli, Daemon, RedisSentinel, RedisServer, Stream, Tool, wait_until};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
 use crate::support::{EventLog, consumer_builder, number};
@@ -30,7 +32,11 @@ impl Fixture {
 
     /// Creates a stream with the group `g`, and returns its producer.
     async fn create(&self, stream: &str) -> Producer {
-        Stream::create(&self.daemon.api(), stream, SHARDS, &["g"]).await;
+        self.create_with_shards(stream, SHARDS).await
+    }
+
+    async fn create_with_shards(&self, stream: &str, shard_count: u32) -> Producer {
+        Stream::create(&self.daemon.api(), stream, shard_count, &["g"]).await;
         let builder = Producer::builder().coordinator(self.daemon.url()).redis(self.redis.url());
         builder.stream(stream).start().await.unwrap()
     }
@@ -40,8 +46,22 @@ impl Fixture {
         builder.stream(stream).concurrency(16)
     }
 
-    fn used_percent(&self) -> u64 {
-        self.redis.info("memory").unwrap()["used_memory"].parse::<u64>().unwrap() * 100 / MAXMEMORY
+    async fn health(&self) -> String {
+        Cli::for_daemon(&self.daemon).run(&["health"]).await.stdout
+    }
+}
+
+fn used_percent(redis: &RedisServer) -> u64 {
+    redis.info("memory").unwrap()["used_memory"].parse::<u64>().unwrap() * 100 / MAXMEMORY
+}
+
+/// Publishes until `percent` of the memory is used, or a message is refused.
+async fn fill(redis: &RedisServer, producer: &Producer, percent: u64) {
+    while used_percent(redis) < percent {
+        let batch = (0..100).map(|number| message(&number.to_string(), number)).collect();
+        if producer.publish_batch(batch).await.iter().any(Result::is_err) {
+            return;
+        }
     }
 }
 
@@ -60,13 +80,17 @@ async fn backlog_is_refused_and_reported_until_it_has_shrunk() {
     let orders = fixture.create("orders").await;
     let clicks = fixture.create("clicks").await;
     let publish = async |producer: &Producer| producer.publish("key", "data").await;
+    wait_until("health warns of the group", async || {
+        fill(&fixture.redis, &orders, 76).await;
+        fixture.health().await.contains("warning: orders/g: REDIS_MEMORY: Publishing may soon fail")
+    })
+    .await;
+    let is_exported = async || fixture.daemon.api().metric("rsc_redis_nearly_full_shards").await > 0.0;
+    wait_until("the warning's metric is set", is_exported).await;
+    publish(&orders).await.unwrap();
+
     wait_until("the stream is refused", async || {
-        while fixture.used_percent() < 84 {
-            let batch = (0..200).map(|number| message(&number.to_string(), number)).collect();
-            if orders.publish_batch(batch).await.iter().any(Result::is_err) {
-                break;
-            }
-        }
+        fill(&fixture.redis, &orders, 84).await;
         publish(&orders).await.is_err()
     })
     .await;
@@ -76,10 +100,10 @@ async fn backlog_is_refused_and_reported_until_it_has_shrunk() {
     let text = error.to_string();
     assert!(text.contains("backlog") && text.contains("\"orders\"") && !text.contains("maxmemory"), "{text}");
     publish(&clicks).await.unwrap();
-    let cli = Cli::for_daemon(&fixture.daemon);
+    Tool::on(&fixture.redis).doctor().await.expect("shard.full", "error", "Publishing fails");
     wait_until("health names the group, and the metrics have its problem", async || {
         let metrics = String::from_utf8(fixture.daemon.api().get("/metrics").await.body).unwrap();
-        cli.run(&["health"]).await.stdout.contains("the backlog of group \"g\"")
+        fixture.health().await.contains("the backlog of group \"g\" would otherwise")
             && metrics.contains("kind=\"SHARD_FULL\"")
     })
     .await;
@@ -88,7 +112,7 @@ async fn backlog_is_refused_and_reported_until_it_has_shrunk() {
     wait_until("publishing resumes", async || publish(&orders).await.is_ok()).await;
 }
 
-/// Each test floods a stream with about 5% of `maxmemory` a second, for long enough to fill Redis twice.
+/// Each flood fills about 5% of `maxmemory` a second, for long enough to fill Redis twice.
 mod long {
     use super::*;
 
@@ -133,21 +157,58 @@ mod long {
         let healthy = fixture.create("healthy").await;
         let _consumer = fixture.consumer("healthy").start(succeed).await.unwrap();
         let (result, healthy) = tokio::join!(flood, publish_steadily(&healthy, 2, spread));
-        println!("flood: {result:?}, healthy stream: {healthy:?}, memory: {}%", fixture.used_percent());
+        println!("flood: {result:?}, healthy stream: {healthy:?}, memory: {}%", used_percent(&fixture.redis));
         assert_eq!(healthy.refused, 0);
         assert_eq!(fixture.redis.info("errorstats").unwrap().get("errorstat_OOM"), None);
         result
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn two_streams_without_consumers() {
-        let fixture = Fixture::start();
-        let orders = fixture.create("orders").await;
-        let clicks = fixture.create("clicks").await;
-        let flood = |producer| publish_steadily(producer, MESSAGES_PER_TICK / 2, spread);
-        let (orders, clicks) =
-            assert_harmless(&fixture, async { tokio::join!(flood(&orders), flood(&clicks)) }).await;
-        assert!(orders.refused > 0 && clicks.refused > 0);
+    async fn stream_of_96_shards_without_consumers() {
+        let redis = RedisServer::start_with(&["--maxmemory", &MAXMEMORY.to_string()]);
+        // The measurement at 75% then starts a pause in which the flood would fill Redis.
+        let daemon = Daemon::redis(&redis).long_lease().set("lag", "max-reads-per-second", "25").start();
+        let fixture = Fixture { redis, daemon };
+        let orders = fixture.create_with_shards("orders", 96).await;
+        let flood = assert_harmless(&fixture, publish_steadily(&orders, MESSAGES_PER_TICK, spread)).await;
+        assert!(flood.refused > 0);
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn marks_outlast_a_sentinel_failover_but_not_their_cause() {
+        let redis = RedisSentinel::start();
+        for index in redis.servers() {
+            redis.server(index).exec(&["CONFIG", "SET", "maxmemory", &MAXMEMORY.to_string()]);
+        }
+        let urls = redis.sentinel_urls();
+        let daemon = Daemon::builder(&["--redis-mode", "sentinel"]).long_lease();
+        let daemon = daemon.set("redis", "sentinel-master", redis.name());
+        let daemon = daemon.set("redis", "urls", &urls.join(",")).start();
+        Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
+        let mode = RedisMode::Sentinel { master: redis.name().to_owned() };
+        let settings = ConnectionSettings { mode, urls, ..ConnectionSettings::new("") };
+        let builder = Producer::builder().coordinator(daemon.url()).redis(settings);
+        let orders = builder.stream("orders").start().await.unwrap();
+        let mark_on = |index: usize| -> Option<u64> {
+            redis.server(index).query(&["HGET", &fence_key("orders", 0), "fullAt"])
+        };
+        let old_master = redis.master();
+        wait_until("every server has the mark", async || {
+            fill(redis.server(old_master), &orders, 84).await;
+            redis.servers().all(|index| mark_on(index).is_some())
+        })
+        .await;
+
+        redis.kill(old_master);
+        let master = redis.wait_for_promotion(old_master);
+        let inherited = mark_on(master);
+        wait_until("the mark is renewed on the new master", async || mark_on(master) > inherited).await;
+        let publish = async || orders.publish("key", "data").await;
+        let is_refused = async || matches!(publish().await, Err(PublishError::OutOfMemory { .. }));
+        wait_until("the new master refuses the stream", is_refused).await;
+
+        redis.server(master).exec(&["CONFIG", "SET", "maxmemory", &(2 * MAXMEMORY).to_string()]);
+        wait_until("publishing resumes", async || publish().await.is_ok()).await;
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -178,6 +239,8 @@ mod long {
         let flood = async { tokio::join!(bad, publish_steadily(&orders, 2, other_key)) };
         let (bad, others) = assert_harmless(&fixture, flood).await;
         assert!(bad.refused > 0 && others.refused == 0);
+        let health = fixture.health().await;
+        assert!(health.contains("one key's backlog") && health.contains("rsc pending orders g"), "{health}");
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -224,11 +287,7 @@ mod long {
         for backlog_percent in [0, 50] {
             let fixture = Fixture::start();
             let waiting = fixture.create("waiting").await;
-            while fixture.used_percent() < backlog_percent {
-                waiting
-                    .publish_batch((0..100).map(|number| message(&spread(number), number)).collect())
-                    .await;
-            }
+            fill(&fixture.redis, &waiting, backlog_percent).await;
             let orders = fixture.create("orders").await;
             let _consumer = fixture.consumer("orders").start(succeed).await.unwrap();
             let fast = publish_steadily(&orders, MESSAGES_PER_TICK, spread);

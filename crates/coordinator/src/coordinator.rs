@@ -20,10 +20,10 @@ use crate::data::retention::trim_pass::TrimProgress;
 use crate::data::worker::RetentionWorker;
 use crate::groups::GroupAdmin;
 use crate::health::Health;
-use crate::monitoring::lag::filling::MemoryReporting;
-use crate::monitoring::lag::full_shards::FullShardCheck;
+use crate::memory::Memory;
+use crate::memory::check::MemoryCheck;
+use crate::memory::poll::MemoryPoll;
 use crate::monitoring::lag::sampler::{Sampler, Sampling};
-use crate::monitoring::memory::MemoryCheck;
 use crate::query::Queries;
 use crate::query::health::HealthScan;
 use crate::query::routing::Routing;
@@ -51,6 +51,7 @@ pub struct Coordinator {
     reader: Arc<StreamReader>,
     routing: Arc<Routing>,
     pub(crate) sampler: Arc<Sampler>,
+    memory: Arc<Memory>,
     health: Arc<Health>,
     pub(crate) ended_processes: Arc<EndedProcesses>,
     #[cfg(test)]
@@ -111,7 +112,8 @@ impl Coordinator {
             drains: DrainChecker::new(Arc::clone(storage)),
             watches: Watches::default(),
         });
-        let sampler = Arc::new(Sampler::new(Arc::clone(catalog)));
+        let memory = Arc::<Memory>::default();
+        let sampler = Arc::new(Sampler::new(Arc::clone(catalog), Arc::clone(&memory)));
         let data = Arc::new(DataOperations {
             storage: Arc::clone(storage),
             catalog: Arc::clone(catalog),
@@ -147,6 +149,7 @@ impl Coordinator {
             reader,
             routing,
             sampler,
+            memory,
             health,
             ended_processes: Arc::default(),
             #[cfg(test)]
@@ -170,12 +173,9 @@ impl Coordinator {
             return;
         }
         runtime.start_job(FenceCheck::new(Arc::clone(&self.resizes)));
-        let memory_check = MemoryCheck::new(Arc::clone(&self.data));
-        let reading = memory_check.subscribe();
-        let trim_finished = memory_check.trim_finished();
-        runtime.start_job(memory_check);
-        runtime.start_job(FullShardCheck::new(Arc::clone(&self.sampler), reading.clone(), trim_finished));
-        runtime.start_job(MemoryReporting::new(Arc::clone(&self.sampler), Arc::clone(&self.data), reading));
+        let memory_poll = MemoryPoll::new(Arc::clone(&self.data));
+        runtime.start_job(MemoryCheck::new(Arc::clone(&self.memory), &memory_poll, self.sampler.clone()));
+        runtime.start_job(memory_poll);
         if !self.settings().lag.sample_interval.is_zero() {
             runtime.start_job(Sampling::new(Arc::clone(&self.sampler)));
         }
@@ -239,6 +239,11 @@ impl Coordinator {
     /// Returns the handle that reports lag from memory.
     pub fn lag(&self) -> &Sampler {
         &self.sampler
+    }
+
+    /// Returns the handle that reports the memory of Redis.
+    pub fn memory(&self) -> &Arc<Memory> {
+        &self.memory
     }
 
     /// Brings the lag samples of an idle stream up to date, for someone who is about to look at them.

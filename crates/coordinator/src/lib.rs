@@ -19,13 +19,15 @@
 //! | --- | --- | --- |
 //! | `coordinator` | [Coordinator] | Startup, periodic jobs, heartbeats and shutdown |
 //! | `groups` | [GroupAdmin] | Creating, controlling and deleting groups |
-//! | `monitoring` | [Sampler] | Sampling lag and memory use, and deriving problems |
+//! | `monitoring` | [Sampler] | Sampling lag, and deriving problems |
+//! | `memory` | [Memory] | Warning of a Redis that fills up, and marking full shards |
 //! | `data` | [DataOperations] | Retention, stream deletion, dead letters and shard repair |
 //! | `resize` | [Resizes] | Changing a stream's shard count |
 //! | `admin` | | Validating and running admin requests |
 //! | `query` | [Queries], [StreamReader], [Routing] | Reads that bypass the actors |
 //! | `health` | [Health] | The state of the store |
 //! | `stream` | | The groups, keys and mutex of a stream |
+//! | `memory::thresholds` | | The percentages of `maxmemory`, which retention also uses |
 //! | `metrics` | | The metrics of this crate |
 
 mod admin;
@@ -33,6 +35,7 @@ mod coordinator;
 mod data;
 mod groups;
 mod health;
+mod memory;
 mod metrics;
 mod monitoring;
 mod query;
@@ -50,6 +53,7 @@ pub use groups::GroupAdmin;
 pub use groups::controls::ControlRequest;
 pub use health::Health;
 pub use health::access::AccessProblem;
+pub use memory::Memory;
 pub use monitoring::diagnostics;
 pub use monitoring::lag::sampler::Sampler;
 pub use query::Queries;

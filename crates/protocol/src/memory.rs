@@ -28,9 +28,10 @@ pub struct MemoryProblem {
 pub enum MemoryCondition {
     /// The node rejects new messages.
     Full,
-    /// The node uses at least 90% of its `maxmemory`, or shards are full to keep it from filling up.
+    /// The node uses at least 90% of its `maxmemory`, or has backlogs that would fill it.
     Filling,
-    /// The node's `maxmemory-policy` lets it evict keys without a TTL, such as shards.
+    /// A setting puts messages at risk: the node's `maxmemory-policy` lets it evict keys without a TTL, such
+    /// as shards, or it has no `maxmemory`.
     MayEvict,
 }
 

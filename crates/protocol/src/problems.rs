@@ -202,6 +202,7 @@ pub enum Severity {
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum ProblemKind {
     /// A Redis node with keys of the stream is full, is close to `maxmemory`, or may evict those keys.
+    /// With `shards`, the group's backlog or dead letters have nearly filled those.
     RedisMemory,
     /// Shards refuse new messages, because the group's backlog or dead letters would fill Redis.
     ShardFull,

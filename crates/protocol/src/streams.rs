@@ -9,8 +9,8 @@ use crate::monitoring::{EntryId, FieldText, Message};
 use crate::selection::{ErrorCount, Selection};
 use crate::{ErrorBody, ShardRef};
 
-/// Default retention is shortened on a Redis node that uses more than this percentage of `maxmemory`.
-pub const DEFAULT_RETENTION_MEMORY_PERCENT: u64 = 80;
+/// Default retention is shortened on a Redis node that uses at least this percentage of `maxmemory`.
+pub const DEFAULT_RETENTION_MEMORY_PERCENT: u64 = 70;
 
 /// How long a stream keeps the messages that every group has acknowledged.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]

@@ -21,7 +21,7 @@ use super::{SETUP_TIMEOUT, start_coordinator};
 
 /// Runs an empty Redis, and a coordinator with the TOML in `config`.
 pub(super) async fn run(program: &Path, config: &str, stop: &mut StopRequests) -> anyhow::Result<ExitCode> {
-    let mut redis = PrivateRedis::start_on_free_port(program, MemoryLimit::None).await?;
+    let mut redis = PrivateRedis::start_on_free_port(program, MemoryLimit::Large).await?;
     let result = serve(&mut redis, config, stop).await;
     redis.stop().await;
     result

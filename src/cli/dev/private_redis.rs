@@ -38,7 +38,8 @@ wait "$server"
 /// The server's `maxmemory`.
 #[derive(Clone, Copy)]
 pub(crate) enum MemoryLimit {
-    None,
+    /// For tests, which must not reach it. Without a limit, every creation would get a warning.
+    Large,
     /// For a long run, because default retention trims early only under a limit.
     Small,
 }
@@ -99,7 +100,7 @@ impl PrivateRedis {
         let directory = TempDir::with_prefix("rsc-dev-")?;
         let log = std::fs::File::create(directory.path().join(LOG_FILE))?;
         let max_memory = match limit {
-            MemoryLimit::None => "0",
+            MemoryLimit::Large => "64gb",
             MemoryLimit::Small => "256mb",
         };
         let mut wrapper = Command::new("/bin/sh")
@@ -182,8 +183,8 @@ mod tests {
     #[tokio::test]
     async fn does_not_mistake_another_server_for_its_own() {
         let program = find().unwrap();
-        let other = PrivateRedis::start_on_free_port(&program, MemoryLimit::None).await.unwrap();
-        assert!(PrivateRedis::start(&program, other.port, MemoryLimit::None).await.is_err());
+        let other = PrivateRedis::start_on_free_port(&program, MemoryLimit::Large).await.unwrap();
+        assert!(PrivateRedis::start(&program, other.port, MemoryLimit::Large).await.is_err());
         other.stop().await;
     }
 

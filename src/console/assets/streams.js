@@ -184,7 +184,7 @@ function setRetention({ stream, windowMs, isDefault, session, onDone }) {
     "Leave empty to turn retention off.",
   );
   const useDefault = checkField(
-    "Use the default: up to 24 hours, and less while Redis is above 80% of maxmemory",
+    "Use the default: up to 24 hours, and less while Redis is above 70% of maxmemory",
   );
   useDefault.input.checked = Boolean(isDefault);
   hours.input.addEventListener("input", () => (useDefault.input.checked = false));

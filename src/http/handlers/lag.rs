@@ -34,7 +34,7 @@ pub(crate) async fn list(
         let mut list = coordinator.lag().list(&includes, limit);
         diagnostics::add_problems(&coordinator, &mut list).await;
         if shows_message_data {
-            list.memory_problems = coordinator.lag().memory_problems_with_keys(&includes);
+            list.memory_problems = coordinator.memory().problems_with_keys(&includes);
             for lag in &mut list.groups {
                 let Ok(key) = GroupKey::new(&lag.stream_prefix, &lag.consumer_group) else { continue };
                 diagnostics::add_message_data(&coordinator, &key, &mut lag.problems);

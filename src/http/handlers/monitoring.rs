@@ -28,8 +28,7 @@ pub(crate) async fn health(
     background_json(&state.coordinator, move |coordinator| async move {
         let mut health = check_health(&shared, &streams).await;
         if shows_keys {
-            health.memory_problems =
-                coordinator.lag().memory_problems_with_keys(|stream| streams.allows(stream));
+            health.memory_problems = coordinator.memory().problems_with_keys(|stream| streams.allows(stream));
         }
         Ok(health)
     })

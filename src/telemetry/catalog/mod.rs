@@ -192,6 +192,9 @@ const MEMORY: &[Metric] = define! {
     Gauge rsc_redis_memory_used_bytes(node) "The memory of a Redis master that counts towards `maxmemory`.";
     Gauge rsc_redis_memory_max_bytes(node) "Its `maxmemory`. Absent if it has none.";
     Gauge rsc_redis_may_evict(node) "1 if its `maxmemory-policy` can evict shards and group metadata.";
+    Gauge rsc_redis_nearly_full_shards(stream, group)
+        "Shards that will refuse new messages if Redis fills up further, because of the backlog or dead \
+         letters of `group`. Absent if there are none.";
     Gauge rsc_redis_large_stream_length(node, stream, group, held_by)
         "Messages in one of the five largest streams of a node that is filling up or has full shards. \
          `held_by` is `BACKLOG` or `DEAD_LETTERS` of `group`, `RETENTION_WINDOW`, `NO_RETENTION` or `NOTHING`.";

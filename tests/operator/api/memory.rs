@@ -154,6 +154,24 @@ async fn eviction_policy_is_reported_without_the_config_command() {
 }
 
 #[tokio::test]
+async fn missing_limit_is_a_warning_unless_it_is_hidden() {
+    const WARNING: &str = "maxmemory is not set";
+    let redis = RedisServer::start_with(&["--maxmemory", "0"]);
+    let daemon = Daemon::redis(&redis).long_lease().start();
+    let cli = Cli::for_daemon(&daemon);
+    assert!(cli.run(&["create", "orders", "g"]).await.expect_success().stderr.contains(WARNING));
+    let health_warns = async || cli.run(&["health"]).await.expect_success().stdout.contains(WARNING);
+    wait_until("health has the warning", health_warns).await;
+    assert_eq!(daemon.api().get(HEALTH).await.parse::<Health>().status, HealthStatus::Up);
+    assert_eq!(daemon.api().metric("rsc_redis_may_evict").await, 0.0);
+    assert!(!cli.run(&["describe", "orders", "g"]).await.stdout.contains(WARNING));
+
+    redis.exec(&["ACL", "SETUSER", "default", "-info"]);
+    assert!(!cli.run(&["create", "clicks", "g"]).await.expect_success().stderr.contains(WARNING));
+    wait_until("the warning ends", async || !health_warns().await).await;
+}
+
+#[tokio::test]
 async fn key_that_fills_redis_is_named_only_to_those_who_may_see_keys() {
     let users = "[security]\nusers = [\n\
         { username = 'root', password = 'pw', roles = ['ADMIN'] },\n\

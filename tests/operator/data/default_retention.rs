@@ -24,7 +24,7 @@ fn used_memory(redis: &RedisServer) -> u64 {
 #[tokio::test]
 async fn applies_to_new_streams_but_not_to_existing_keys() {
     let fixture = Fixture::new().await;
-    let default = ["up to 24 hours", "80% of maxmemory"];
+    let default = ["up to 24 hours", "70% of maxmemory"];
     fixture.expect("create new --dry-run", 0, &default).await;
     fixture.expect("create new --shards 1", 0, &default).await;
     fixture.expect("create other billing", 0, &default).await;
@@ -140,7 +140,7 @@ async fn frees_the_oldest_messages_and_only_as_many_as_needed() {
     handle(redis, "newer:0", 5_000);
     let limit = used_memory(redis) * 100 / 90;
     fixture.exec(&format!("CONFIG SET maxmemory {limit}"));
-    wait_until("the node is below 80%", async || used_memory(redis) < limit * 80 / 100).await;
+    wait_until("the node is below 70%", async || used_memory(redis) < limit * 70 / 100).await;
     assert!(fixture.length("older:5") > 5_000, "{}", fixture.length("older:5"));
     assert_eq!(fixture.length("newer:0"), 5_000);
 }

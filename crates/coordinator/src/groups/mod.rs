@@ -30,8 +30,8 @@ use crate::admin::validate::{check_request, require_reason};
 use crate::admin::warnings;
 use crate::data::DataOperations;
 use crate::health::{Health, blocked};
+use crate::memory::poll::creation_warnings;
 use crate::monitoring::lag::sampler::Sampler;
-use crate::monitoring::memory::eviction_warning;
 use crate::query::streams::StreamReader;
 use crate::stream::groups::load_group;
 use crate::stream::history;
@@ -67,7 +67,7 @@ impl GroupAdmin {
         let plan = CreatePlan::stream(&self.storage, stream_prefix, request)?;
         let Created { groups, retention } = create::create(self, plan).await?;
         let mut warnings = warnings::of_creation(&self.storage, &groups, start_position).await;
-        warnings.extend(eviction_warning(&self.storage).await);
+        warnings.extend(creation_warnings(&self.storage).await);
         Ok(CreateStreamResponse {
             stream_prefix: stream_prefix.to_owned(),
             shard_count: groups.first().map_or(0, |group| group.shard_count),
@@ -93,7 +93,7 @@ impl GroupAdmin {
         let plan = CreatePlan::group(&self.storage, group, request)?;
         let Created { groups, retention } = create::create(self, plan).await?;
         let mut warnings = warnings::of_creation(&self.storage, &groups, start_position).await;
-        warnings.extend(eviction_warning(&self.storage).await);
+        warnings.extend(creation_warnings(&self.storage).await);
         let created = groups.first().ok_or_else(CoordinatorError::internal)?;
         Ok(GroupResponse { dry_run, warnings, retention, ..created.response() })
     }

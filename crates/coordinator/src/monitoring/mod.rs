@@ -5,13 +5,11 @@
 //! | Module | Responsibility |
 //! | --- | --- |
 //! | `diagnostics` | The responses about a group's members, shards and problems |
-//! | `memory` | Polling the memory of the Redis nodes |
 //! | `lag` | Sampling every shard, and keeping the results |
-//! | `problems` | The text and severity of every problem |
+//! | `problems` | The text and severity of every problem but those of memory |
 //! | `sample` | What consecutive readings of a group's shards show |
 
 pub mod diagnostics;
 pub(crate) mod lag;
-pub(crate) mod memory;
 pub(crate) mod problems;
 mod sample;

@@ -458,6 +458,7 @@ intercepted! {
     ) -> Result<BTreeMap<u32, ShardFence>, StoreError>;
     fn fence_epochs(stream_prefix: &str, shards: &ShardSet) -> Result<BTreeMap<u32, u64>, StoreError>;
     fn mark_full(stream_prefix: &str, shards: &ShardSet) -> Result<ShardSet, StoreError>;
+    fn full_shards(stream_prefix: &str, shards: &ShardSet) -> Result<ShardSet, StoreError>;
     fn clear_full_marks(
         stream_prefix: &str, shards: &ShardSet, min_age: Duration
     ) -> Result<ShardSet, StoreError>;

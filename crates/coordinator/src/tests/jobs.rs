@@ -5,9 +5,8 @@ use std::time::Duration;
 use rsc_protocol::keys::fence_key;
 
 use crate::data::worker::RetentionWorker;
-use crate::monitoring::lag::filling::MemoryReporting;
+use crate::memory::poll::MemoryPoll;
 use crate::monitoring::lag::sampler::Sampling;
-use crate::monitoring::memory::MemoryCheck;
 use crate::query::health::HealthScan;
 use crate::resize::fence_check::FenceCheck;
 use crate::tests::*;
@@ -73,52 +72,11 @@ fn retention_trims_acknowledged_messages_outside_the_window() {
     });
 }
 
-#[test]
-fn one_memory_poll_serves_the_report_and_default_retention() {
-    with_real_clock(async {
-        let server = RedisServer::start();
-        let store = FaultyStore::new(server.store());
-        let coordinator = start(long_lease("a"), &store);
-        create(&coordinator, &orders(), 1).await;
-        let (mut check, mut reporting) = memory_jobs(&coordinator);
-        let calls = store.all_calls();
-        check.run_once().await;
-        reporting.run_once().await;
-        assert_eq!(store.all_calls(), calls + 1, "a node with enough memory costs one read");
-        assert_eq!(coordinator.lag().node_memory().len(), 1);
-
-        let publish = "for i = 1, 10000 do redis.call('XADD', KEYS[1], '*', 'a', string.rep('x', 1000)) end";
-        server.exec(&["EVAL", publish, "1", "orders:0"]);
-        server.exec(&["XGROUP", "SETID", "orders:0", "billing", "$"]);
-        let used_bytes: u64 = server.info("memory").unwrap()["used_memory"].parse().unwrap();
-        server.exec(&["CONFIG", "SET", "maxmemory", &(used_bytes * 100 / 95).to_string()]);
-        check.run_once().await;
-        assert!(server.query::<u64>(&["XLEN", "orders:0"]) < 10_000);
-        assert_eq!(coordinator.lag().memory_problems(|_| true), [], "the check builds no report");
-        reporting.run_once().await;
-        assert_eq!(coordinator.lag().memory_problems(|_| true).len(), 1);
-        check.run_once().await;
-        reporting.run_once().await;
-        assert_eq!(coordinator.lag().memory_problems(|_| true), []);
-
-        store.fail_next("memory_by_node", Fault::NotSent);
-        check.run_once().await;
-        reporting.run_once().await;
-        assert!(coordinator.lag().node_memory().is_empty(), "old figures are not reported");
-    });
-}
-
 /// Appends `count` messages of 100 bytes to shard 0.
 fn publish(server: &RedisServer, count: u32) {
     let script =
         "for i = 1, ARGV[1] do redis.call('XADD', KEYS[1], '1-' .. i, 'a', string.rep('x', 100)) end";
     server.exec(&["EVAL", script, "1", "orders:0", &count.to_string()]);
-}
-
-/// Sets `maxmemory` so that `percent` of it is used.
-fn fill(server: &RedisServer, percent: u64) {
-    let used_bytes: u64 = server.info("memory").unwrap()["used_memory"].parse().unwrap();
-    server.exec(&["CONFIG", "SET", "maxmemory", &(used_bytes * 100 / percent).to_string()]);
 }
 
 #[test]
@@ -131,44 +89,25 @@ fn parked_messages_are_not_read_again_until_one_is_acknowledged() {
         publish(&server, 2_000);
         server.exec(&["XREADGROUP", "GROUP", "billing", "c", "STREAMS", "orders:0", ">"]);
         server.exec(&["CONFIG", "SET", "maxmemory", "1"]);
-        let (mut check, _reporting) = memory_jobs(&coordinator);
+        let mut poll = MemoryPoll::new(Arc::clone(coordinator.data()));
         for acknowledged in ["1-1000", "1-1999"] {
             for _ in 0..4 {
-                check.run_once().await;
+                poll.run_once().await;
             }
             let calls = store.all_calls();
-            check.run_once().await;
+            poll.run_once().await;
             assert_eq!(store.all_calls(), calls + 3, "the memory, the settings and the counters");
 
             // A change elsewhere in the shard causes a pass, which does not list the backlog.
             let pages = store.calls("list_delivered");
             server.exec(&["XGROUP", "SETID", "orders:0", "billing", &acknowledged.replace("1-", "2-")]);
-            check.run_once().await;
+            poll.run_once().await;
             assert!(store.calls("list_delivered") <= pages + 2);
 
             server.exec(&["XACK", "orders:0", "billing", acknowledged]);
             let length: u64 = server.query(&["XLEN", "orders:0"]);
-            check.run_once().await;
+            poll.run_once().await;
             assert_eq!(server.query::<u64>(&["XLEN", "orders:0"]), length - 1);
-        }
-    });
-}
-
-#[test]
-fn backlog_that_would_not_fit_once_parked_is_reported_early() {
-    with_real_clock(async {
-        let server = RedisServer::start();
-        let coordinator = start(long_lease("a"), &server.store());
-        create(&coordinator, &orders(), 1).await;
-        MemberState::new("m1").heartbeat_ok(&coordinator, &orders()).await;
-        publish(&server, 30_000);
-        Sampling::new(Arc::clone(&coordinator.sampler)).run_once().await;
-        let (mut check, mut reporting) = memory_jobs(&coordinator);
-        for (percent, warnings) in [(20, 0), (70, 1)] {
-            fill(&server, percent);
-            check.run_once().await;
-            reporting.run_once().await;
-            assert_eq!(coordinator.lag().memory_problems(|_| true).len(), warnings, "{percent}%");
         }
     });
 }
@@ -195,32 +134,6 @@ fn idle_stream_is_read_again_when_someone_asks() {
         server.exec(&["XADD", "orders:255", "*", "a", "b"]);
         assert_eq!(ask().await, Some(1));
     });
-}
-
-#[test]
-fn memory_report_waits_for_a_round_of_samples_or_two_intervals() {
-    with_paused_clock(async {
-        let mut settings = settings("a");
-        settings.lag.sample_interval = Duration::from_secs(5);
-        let coordinator = start(settings, &memory_store());
-        let (_check, reporting) = memory_jobs(&coordinator);
-        let seconds_until_due = async || {
-            let started = Instant::now();
-            reporting.wait(Duration::ZERO).await;
-            started.elapsed().as_secs()
-        };
-        assert_eq!(seconds_until_due().await, 10);
-        Sampling::new(Arc::clone(&coordinator.sampler)).run_once().await;
-        assert_eq!(seconds_until_due().await, 0);
-        assert_eq!(seconds_until_due().await, 10);
-    });
-}
-
-fn memory_jobs(coordinator: &Coordinator) -> (MemoryCheck, MemoryReporting) {
-    let check = MemoryCheck::new(Arc::clone(coordinator.data()));
-    let sampler = Arc::clone(&coordinator.sampler);
-    let reporting = MemoryReporting::new(sampler, Arc::clone(coordinator.data()), check.subscribe());
-    (check, reporting)
 }
 
 #[test]

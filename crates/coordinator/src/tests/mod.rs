@@ -7,9 +7,9 @@
 mod admin;
 mod ext;
 mod faults;
-mod full_shards;
 mod group;
 mod jobs;
+mod memory;
 mod metrics;
 mod query;
 mod supervisor;

@@ -47,6 +47,12 @@ pub trait Fences: Send + Sync + 'static {
     /// Fails if Redis is unavailable.
     async fn mark_full(&self, stream_prefix: &str, shards: &ShardSet) -> Result<ShardSet, StoreError>;
 
+    /// Returns those of `shards` that are marked as full, with one command for many shards.
+    ///
+    /// # Errors
+    /// Fails if Redis is unavailable.
+    async fn full_shards(&self, stream_prefix: &str, shards: &ShardSet) -> Result<ShardSet, StoreError>;
+
     /// Clears the marks of `shards` that were last renewed at least `min_age` ago, with one command for
     /// many shards. Returns the shards whose marks are newer.
     ///

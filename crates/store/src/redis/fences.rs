@@ -108,6 +108,13 @@ impl Fences for RedisStore {
         Ok(marked.into_iter().flatten().collect())
     }
 
+    async fn full_shards(&self, stream_prefix: &str, shards: &ShardSet) -> Result<ShardSet, StoreError> {
+        let script =
+            BatchScript { name: "fence", source: include_str!("lua/full_marks.lua"), arguments: &[] };
+        let marked = self.read_shards(script, shards, |shard| fence_key(stream_prefix, shard)).await?;
+        Ok(marked.into_keys().collect())
+    }
+
     async fn clear_full_marks(
         &self,
         stream_prefix: &str,

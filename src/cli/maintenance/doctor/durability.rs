@@ -2,7 +2,7 @@
 
 use redis::Value;
 use rsc_coordinator::diagnostics::offline::{eviction_problem, memory_problem};
-use rsc_store::{MemoryUsage, NodeMemory, RedisNode, StoreError};
+use rsc_store::{NodeMemory, RedisNode, StoreError};
 
 use super::format::addresses;
 use super::query::{Info, Queried, ServerInfo, rejection_reason};
@@ -35,12 +35,6 @@ pub(super) fn memory(servers: &[ServerInfo], full_servers: &[&str], report: &mut
         let memory = NodeMemory { is_full: full_servers.contains(&address), ..server.memory.clone() };
         if let Some(problem) = memory_problem(address, &memory) {
             report.problem("memory", address, &problem);
-        }
-        if matches!(memory.usage, MemoryUsage::Unlimited { .. }) {
-            let message = "maxmemory is not set: streams keep a day of acknowledged messages by default, \
-                           which can exhaust the machine's memory";
-            let hint = "set maxmemory to about half of the machine's memory, also in redis.conf";
-            report.warning("memory", address, message, hint);
         }
     }
 }

@@ -1,14 +1,14 @@
-//! Checks the permissions on shards, and reports missing shards and stranded messages.
+//! Checks the permissions on shards, and reports missing or full shards and stranded messages.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use rsc_cli::admin::step_with_command;
-use rsc_coordinator::diagnostics::offline::shard_problems;
+use rsc_coordinator::diagnostics::offline::{marked_shards_problem, shard_problems};
 use rsc_group_core::{Group, ShardSet};
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::problems::ProblemKind;
 use rsc_protocol::shell_quote;
-use rsc_store::{ShardView, StoreError, StreamReads};
+use rsc_store::{Fences, ShardView, StoreError, StreamReads};
 
 use super::format::count;
 use super::groups::Inventory;
@@ -191,6 +191,14 @@ async fn inspect_stream(
             report.problem_with_hint(id, format!("{prefix}/{name}"), &problem, hint);
             read_or_reported.extend(problem.shards.iter());
         }
+    }
+
+    let routed = ShardSet::from(0..groups.iter().map(|group| group.shard_count).max().unwrap_or(0));
+    let full = redis.store.full_shards(prefix, &routed).await?;
+    if !full.is_empty() {
+        let problem = marked_shards_problem(prefix, full);
+        let hint = problem.next_step.as_ref().map(|step| step_with_command(step, prefix, ""));
+        report.problem_with_hint("shard.full", prefix, &problem, hint);
     }
 
     // No problem covers a shard that the metadata does not list, or the backlog of an unmanaged group.

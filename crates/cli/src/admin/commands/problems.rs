@@ -142,7 +142,9 @@ pub(super) fn list_titles(groups: &[GroupProblems]) -> Vec<String> {
 /// Removes the problems that [`describe_nodes`] has, which every group on a node would repeat.
 pub(super) fn without_nodes(mut groups: Vec<GroupProblems>) -> Vec<GroupProblems> {
     for group in &mut groups {
-        group.problems.retain(|problem| problem.kind != ProblemKind::RedisMemory);
+        group
+            .problems
+            .retain(|problem| problem.kind != ProblemKind::RedisMemory || !problem.shards.is_empty());
     }
     groups
 }

@@ -34,7 +34,7 @@ pub struct StreamsArguments {
 /// older than the window. It never removes an unread or pending message.
 ///
 /// By default, a new stream keeps them for up to 24 hours, and for less while their Redis node is
-/// above 80% of maxmemory. A window that you set is never shortened.
+/// above 70% of maxmemory. A window that you set is never shortened.
 #[derive(Args, Clone, Debug)]
 pub struct RetentionArguments {
     /// The stream

@@ -2,8 +2,8 @@
 //!
 //! This runs beside the retention pass, which visits the streams in turn and can take minutes.
 //!
-//! Above 80% of `maxmemory`, one instance trims until about 76%. Every rule of retention applies except
-//! the window, and a window that an operator has set is never shortened.
+//! One instance trims between the [thresholds](crate::memory::thresholds). Every rule of retention applies
+//! except the window, and a window that an operator has set is never shortened.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,7 +14,6 @@ use rsc_actors::error::Result;
 use rsc_actors::storage::index_cache::Index;
 use rsc_group_core::ShardSet;
 use rsc_protocol::keys::shard_key;
-use rsc_protocol::streams::DEFAULT_RETENTION_MEMORY_PERCENT;
 use rsc_store::{MemoryUsage, MessageStore, NodeMemory, ShardSize};
 
 use super::pressure_plan::{Candidate, oldest_counts};
@@ -24,9 +23,8 @@ use super::trim_pass::Trimmed;
 use crate::data::DataOperations;
 use crate::data::stream::{MAX_IN_FLIGHT, failed};
 use crate::data::worker::report;
+use crate::memory::thresholds::{TRIM_TARGET_PERCENT, is_short};
 
-/// Trimming goes this far, so that a busy node is not measured again every second.
-const TARGET_PERCENT: u64 = 76;
 /// A full node that hides its figures loses one in this many bytes of its candidates.
 const HIDDEN_DIVISOR: u64 = 4;
 /// Only this many of a node's largest shards take part, so that many small ones cannot delay them.
@@ -112,20 +110,6 @@ impl Pressure {
     }
 }
 
-/// Returns whether default retention gives up messages on a node.
-pub(crate) fn is_short(memory: &NodeMemory) -> bool {
-    match memory.usage {
-        MemoryUsage::Limited { used_bytes, max_bytes } => is_above_threshold(used_bytes, max_bytes),
-        MemoryUsage::Unlimited { .. } => false,
-        MemoryUsage::Hidden => memory.is_full,
-    }
-}
-
-/// Returns whether a node that uses `used_bytes` is short of memory.
-pub(crate) fn is_above_threshold(used_bytes: u64, max_bytes: u64) -> bool {
-    used_bytes > max_bytes / 100 * DEFAULT_RETENTION_MEMORY_PERCENT
-}
-
 /// Returns the shards of the streams `prefixes` on each node that is short of memory.
 async fn shards_on_short_nodes(
     data: &DataOperations,
@@ -181,7 +165,7 @@ async fn free_nodes(data: &DataOperations, by_node: BTreeMap<String, Vec<Candida
         {
             None => continue,
             Some(MemoryUsage::Limited { used_bytes, max_bytes }) => {
-                used_bytes.saturating_sub(max_bytes / 100 * TARGET_PERCENT)
+                used_bytes.saturating_sub(max_bytes / 100 * TRIM_TARGET_PERCENT)
             }
             Some(_) => candidates.iter().map(Candidate::bytes).sum::<u64>().div_ceil(HIDDEN_DIVISOR),
         };

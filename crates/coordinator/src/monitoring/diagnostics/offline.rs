@@ -7,24 +7,15 @@ use std::time::Duration;
 use rsc_actors::LagSettings;
 use rsc_group_core::{Group, Settings};
 use rsc_protocol::problems::{Problem, ProblemKind};
-use rsc_store::{MessageStore, NodeMemory, ShardSample, StoreError};
+use rsc_store::{MessageStore, ShardSample, StoreError};
 use tokio::time::Instant;
 
-use crate::monitoring::lag::filling::shortage;
+pub use crate::memory::problems::{eviction_problem, marked_shards_problem, memory_problem};
 use crate::monitoring::problems::add_to_sample;
-pub use crate::monitoring::problems::memory::eviction_problem;
-use crate::monitoring::problems::memory::shortage_problem;
 pub use crate::monitoring::problems::{correction, unavailable};
 use crate::monitoring::sample::ordering::Wait;
 use crate::monitoring::sample::{Readings, Sample, SampledGroup};
 use crate::stream::samples::sample_now;
-
-/// Describes a node that is full or filling up.
-#[must_use]
-pub fn memory_problem(node: &str, memory: &NodeMemory) -> Option<Problem> {
-    let condition = shortage(memory, false)?;
-    Some(shortage_problem(node, memory, condition, None, None))
-}
 
 /// Samples a group's shards once, and returns its `SHARD_MISSING` and `STRANDED` problems.
 ///

@@ -56,9 +56,9 @@ pub async fn add_problems(coordinator: &Coordinator, list: &mut LagList) {
 
 /// Adds the error, key and tenant that a group's problems are about. The caller must have the `MESSAGES` role.
 pub fn add_message_data(coordinator: &Coordinator, group: &GroupKey, problems: &mut [Problem]) {
-    // A later problem of this kind is about another node, or about eviction.
+    // A later problem of this kind would repeat the key, or is about another node or eviction.
     if let Some(problem) = problems.iter_mut().find(|problem| problem.kind == ProblemKind::RedisMemory) {
-        problem.key = coordinator.lag().filling_key(group);
+        problem.key = coordinator.memory().filling_key(group);
     }
     for problem in problems.iter_mut().filter(|problem| problem.kind == ProblemKind::Failing) {
         problem.common_error = coordinator.lag().common_error(group);

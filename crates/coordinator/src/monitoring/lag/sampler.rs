@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use dashmap::DashMap;
 use futures_util::{StreamExt, stream};
-use parking_lot::{Mutex, RwLock};
+use parking_lot::Mutex;
 use rsc_actors::LagSettings;
 use rsc_actors::error::{CoordinatorError, Result};
 use rsc_actors::runtime::Job;
@@ -18,13 +18,11 @@ use rsc_protocol::GroupKey;
 use rsc_protocol::pending::ShardReport;
 use rsc_protocol::problems::Problem;
 use rsc_store::{MessageStore, SampleOptions};
-use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::filling::MemoryReport;
-use super::full_shards::FullShards;
 use super::history::{Figures, History};
 use super::idle::Occasion;
+use crate::memory::Memory;
 use crate::monitoring::problems;
 use crate::monitoring::sample::ordering::Wait;
 use crate::monitoring::sample::{Readings, Sample, SampledGroup, reports, retained};
@@ -42,10 +40,8 @@ pub struct Sampler {
     pub(super) groups: DashMap<GroupKey, Entry>,
     /// By stream prefix. Held while a round or a request updates the samples of the stream.
     pub(super) turns: DashMap<String, Arc<tokio::sync::Mutex<()>>>,
-    pub(super) memory: RwLock<MemoryReport>,
-    pub(super) full_shards: RwLock<FullShards>,
-    /// Wakes the memory report, which uses the samples.
-    pub(super) round_finished: Notify,
+    /// Adds its problems to the views.
+    pub(super) memory: Arc<Memory>,
     /// The time until which past reads have used up the budget.
     spent_until: Mutex<Instant>,
 }
@@ -66,7 +62,6 @@ impl Job for Sampling {
 
     async fn run_once(&mut self) {
         self.sampler.round().await;
-        self.sampler.round_finished.notify_one();
     }
 
     async fn wait(&self, last_pass: Duration) {
@@ -106,16 +101,14 @@ impl Entry {
 }
 
 impl Sampler {
-    pub(crate) fn new(catalog: Arc<Catalog>) -> Self {
+    pub(crate) fn new(catalog: Arc<Catalog>, memory: Arc<Memory>) -> Self {
         Sampler {
             storage: Arc::clone(&catalog.storage),
             settings: catalog.storage.settings.lag,
             catalog,
             groups: DashMap::new(),
             turns: DashMap::new(),
-            memory: RwLock::default(),
-            full_shards: RwLock::default(),
-            round_finished: Notify::new(),
+            memory,
             spent_until: Mutex::new(Instant::now()),
         }
     }

@@ -1,4 +1,4 @@
-//! Builds API responses from the sampler's memory.
+//! Builds API responses from the latest samples, and tells the memory check what they show.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -9,12 +9,16 @@ use rsc_protocol::monitoring::FieldText;
 use rsc_protocol::problems::{ProblemKind, Severity};
 use rsc_protocol::streams::StreamSummary;
 use rsc_protocol::{GroupKey, ShardSet};
+use rsc_store::StreamSample;
 use tokio::time::Instant;
 
 use super::history::History;
 use super::sampler::{Entry, Sampler};
+use crate::memory::measurement::{GroupBacklog, LagSamples};
 use crate::monitoring::problems;
 use crate::monitoring::sample::Sample;
+use crate::monitoring::sample::shard::estimate_unread;
+use crate::stream::samples;
 
 /// A shard with fewer unacknowledged messages is never hot.
 const MIN_HOT_BACKLOG: u64 = 100;
@@ -72,8 +76,7 @@ impl Sampler {
             }
             problems.extend(problems::dead_letters(sample));
         }
-        problems.extend(self.memory_problems_of(key));
-        problems.extend(self.full_shard_problems(key));
+        problems.extend(self.memory.problems_of(key));
         problems.sort_by_key(|problem| (problem.severity, problem.kind));
         GroupLag {
             stream_prefix: key.stream_prefix().to_owned(),
@@ -125,7 +128,7 @@ impl Sampler {
             degraded_count,
             dead_letters,
             groups,
-            memory_problems: self.memory_problems(&includes),
+            memory_problems: self.memory.problems(&includes),
         }
     }
 
@@ -155,19 +158,44 @@ impl Sampler {
     }
 
     fn severity_of(&self, key: &GroupKey, entry: &Entry) -> Severity {
-        match &entry.sample {
-            _ if self.is_stale(entry) || self.is_on_full_node(key.stream_prefix()) => Severity::Error,
-            _ if !self.full_shard_problems(key).is_empty() => Severity::Error,
+        let of_sample = match &entry.sample {
+            _ if self.is_stale(entry) => Severity::Error,
             Some(sample) if !sample.problems.is_empty() => Severity::Error,
             Some(sample) if sample.notices.iter().any(|notice| notice.severity == Severity::Warning) => {
                 Severity::Warning
             }
             _ => Severity::Info,
-        }
+        };
+        of_sample.min(self.memory.severity(key))
     }
 
     fn is_stale(&self, entry: &Entry) -> bool {
         entry.age() > self.stale_after()
+    }
+}
+
+impl LagSamples for Sampler {
+    fn total_unread(&self) -> u64 {
+        let totals = self.groups.iter().filter_map(|entry| Some(entry.sample.as_ref()?.total.unread));
+        totals.fold(0, u64::saturating_add)
+    }
+
+    fn backlog(&self, prefix: &str, shard: u32, name: &str, stream: &StreamSample) -> GroupBacklog {
+        let key = GroupKey::new(prefix, name).ok().filter(|key| self.catalog.registry.is_known_to_exist(key));
+        let sample = key.as_ref().and_then(|key| self.groups.get(key)?.sample.clone());
+        let mut backlog = samples::backlog(stream, name);
+        if let Some(group) = stream.groups.get(name) {
+            backlog.unread =
+                estimate_unread(sample.as_ref().and_then(|sample| sample.shard(shard)), stream, group);
+        }
+        let activity = sample.as_ref().and_then(|sample| sample.activity.get(&shard));
+        let largest_key = activity.and_then(|activity| activity.largest_key(&backlog));
+        GroupBacklog {
+            unread: backlog.unread,
+            pending: backlog.pending,
+            largest_key: largest_key.map(|(key, waiting)| (key.clone(), waiting)),
+            is_managed: key.is_some(),
+        }
     }
 }
 

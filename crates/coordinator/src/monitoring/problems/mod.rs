@@ -1,13 +1,12 @@
-//! Derives every problem that the API, metrics, logs, commands and console show.
+//! Derives the problems that the API, metrics, logs, commands and console show, except those of `memory`.
 //!
 //! The sampler calls `sampled` once per sample, which collects what `shards`, `failing`, `handlers` and
-//! `delays` find. It calls `memory` for each Redis node. For each request, `metadata` and `ownership` add
-//! what the group's current metadata shows. Nothing here performs I/O.
+//! `delays` find. For each request, `metadata` and `ownership` add what the group's current metadata shows.
+//! Nothing here performs I/O.
 
 mod delays;
 mod failing;
 mod handlers;
-pub(crate) mod memory;
 mod metadata;
 mod ownership;
 mod sampled;

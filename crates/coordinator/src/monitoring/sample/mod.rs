@@ -333,10 +333,14 @@ impl Sample {
         self.rates.dead_letter().is_some_and(|Rate(rate)| rate > 0.0)
     }
 
+    pub(crate) fn shard(&self, shard: u32) -> Option<&ShardState> {
+        let position = self.shards.binary_search_by_key(&shard, |(index, _)| *index).ok()?;
+        Some(&self.shards[position].1)
+    }
+
     /// Returns whether messages of other keys wait for as long as a message of the shard does.
     pub(crate) fn holds_up_other_keys(&self, shard: u32) -> bool {
-        let position = self.shards.binary_search_by_key(&shard, |(index, _)| *index).ok();
-        let backlog = position.and_then(|position| self.shards[position].1.backlog);
+        let backlog = self.shard(shard).and_then(|state| state.backlog);
         let blocks_own_shard = backlog.is_some_and(|backlog| backlog.lag > 1)
             && self.activity.get(&shard).is_some_and(|activity| activity.is_shard_blocked);
         let blocks_other_shards = self.wait.blocking.contains(shard)

@@ -123,7 +123,7 @@ impl ShardState {
             // The oldest message was not read, because it may be large.
             backlog.oldest_unacked_age_ms = millis(at - head.seen_at).unsigned_abs();
         }
-        let skipped = group.skipped.or(previous.and_then(|previous| previous.comparable_skipped(stream)));
+        let skipped = known_skipped(previous, stream, group);
         let from_counters = unread_from_counters(stream, group, skipped);
         if let Some(unread) = from_counters {
             backlog.unread = unread;
@@ -243,6 +243,38 @@ impl Head {
         }
         Some(Head { next_id, ..**head })
     }
+}
+
+/// Returns a group's unread messages as its lag shows them, or an estimate where that is only a lower bound.
+pub(crate) fn estimate_unread(
+    previous: Option<&ShardState>,
+    stream: &StreamSample,
+    group: &GroupSample,
+) -> u64 {
+    if !group.unread_is_at_least {
+        return group.unread;
+    }
+    let previous = previous.filter(|previous| previous.cursor <= group.cursor);
+    if let Some(unread) = unread_from_counters(stream, group, known_skipped(previous, stream, group)) {
+        return unread;
+    }
+    // The messages are taken to have arrived at an even rate.
+    let by_time = || {
+        let span =
+            |from: EntryId, to: EntryId| to.milliseconds.saturating_sub(from.milliseconds) as f64 + 1.0;
+        let read_ms = span(stream.first_id?, group.cursor);
+        let unread_ms = span(group.next_id?, stream.last_generated_id?);
+        Some((stream.length as f64 * unread_ms / (read_ms + unread_ms)) as u64)
+    };
+    // A sample of large messages has no times. After trimming, such a shard has little but its backlog.
+    let estimate = by_time().unwrap_or(stream.length);
+    // Redis's own figure can only be too high.
+    estimate.min(group.reported_unread.unwrap_or(u64::MAX)).max(group.unread)
+}
+
+/// Returns by how much Redis's own figure is too high, if this sample or an earlier one has measured that.
+fn known_skipped(previous: Option<&ShardState>, stream: &StreamSample, group: &GroupSample) -> Option<u64> {
+    group.skipped.or_else(|| previous?.comparable_skipped(stream))
 }
 
 /// Returns a higher number of unread messages than was counted, if Redis's own figure gives one.

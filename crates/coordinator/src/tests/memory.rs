@@ -1,12 +1,13 @@
-//! Single checks for full shards (protocol: "Full shards").
+//! Single polls and checks of a real Redis's memory (protocol: "Full shards").
 
 use rsc_protocol::keys::{dead_letter_key, fence_key, shard_key};
-use rsc_protocol::problems::{Problem, ProblemKind};
+use rsc_protocol::problems::{Action, Problem, ProblemKind};
 use rsc_store::{MemoryUsage, NodeMemory, RedisMode, RedisStore};
 use rsc_testkit::RedisCluster;
 
-use crate::monitoring::lag::full_shards::FullShardCheck;
-use crate::monitoring::memory::MemoryCheck;
+use crate::memory::check::MemoryCheck;
+use crate::memory::poll::MemoryPoll;
+use crate::monitoring::lag::sampler::Sampling;
 use crate::tests::*;
 
 const NO_SHARDS: [u32; 0] = [];
@@ -45,15 +46,16 @@ async fn setup() -> (RedisServer, Coordinator) {
     (server, coordinator)
 }
 
-fn new_check(coordinator: &Coordinator) -> FullShardCheck {
-    let memory = MemoryCheck::new(Arc::clone(coordinator.data()));
-    let sampler = Arc::clone(&coordinator.sampler);
-    FullShardCheck::new(sampler, memory.subscribe(), memory.trim_finished())
+fn new_jobs(coordinator: &Coordinator) -> (MemoryPoll, MemoryCheck) {
+    let poll = MemoryPoll::new(Arc::clone(coordinator.data()));
+    let check = MemoryCheck::new(Arc::clone(coordinator.memory()), &poll, coordinator.sampler.clone());
+    (poll, check)
 }
 
 /// Runs a check that knows nothing of earlier ones, as after a restart.
 async fn check(coordinator: &Coordinator) {
-    new_check(coordinator).run_once().await;
+    let (_poll, mut check) = new_jobs(coordinator);
+    check.run_once().await;
 }
 
 fn marked(server: &RedisServer, prefix: &str) -> Vec<u32> {
@@ -75,7 +77,7 @@ fn marks_only_the_shard_of_the_slowest_groups_backlog_while_memory_is_short() {
         add(&server, "orders:1", 100);
         add(&server, "clicks:0", 100);
         acknowledge_all(&server, "orders:0", "fast");
-        for (percent, expected) in [(75, &[][..]), (85, &[0]), (110, &[0]), (75, &[])] {
+        for (percent, expected) in [(79, &[][..]), (81, &[0]), (110, &[0]), (79, &[])] {
             fill(&server, percent);
             check(&coordinator).await;
             assert_eq!(marked(&server, "orders"), expected, "{percent}%");
@@ -89,59 +91,115 @@ fn marks_only_the_shard_of_the_slowest_groups_backlog_while_memory_is_short() {
 }
 
 #[test]
-fn history_counts_as_free_only_if_retention_can_trim_it() {
+fn one_poll_serves_the_report_and_default_retention() {
     with_real_clock(async {
-        let (server, coordinator) = setup().await;
-        add(&server, "orders:0", 8_000);
-        acknowledge_all(&server, "orders:0", "billing");
-        add(&server, "orders:0", 12_000);
-        fill(&server, 93);
-        check(&coordinator).await;
-        assert_eq!(marked(&server, "orders"), [0], "trimming has fallen behind");
+        let server = RedisServer::start();
+        let store = FaultyStore::new(server.store());
+        let coordinator = start(long_lease("a"), &store);
+        create_loaded(&coordinator, &orders(), 1).await;
+        let (mut poll, mut check) = new_jobs(&coordinator);
+        check.run_once().await;
+        let calls = store.all_calls();
+        poll.run_once().await;
+        check.run_once().await;
+        assert_eq!(store.all_calls(), calls + 1, "a node with enough memory costs one read");
+        assert_eq!(coordinator.memory().nodes().len(), 1);
 
-        fill(&server, 88);
-        check(&coordinator).await;
-        assert_eq!(marked(&server, "orders"), NO_SHARDS);
+        store.fail_next("memory_by_node", Fault::NotSent);
+        poll.run_once().await;
+        check.run_once().await;
+        assert!(coordinator.memory().nodes().is_empty(), "old figures are not reported");
 
-        server.remove_retention();
-        check(&coordinator).await;
-        assert_eq!(marked(&server, "orders"), [0]);
-
-        acknowledge_all(&server, "orders:0", "billing");
-        check(&coordinator).await;
-        assert_eq!(marked(&server, "orders"), NO_SHARDS, "a large shard without a backlog is not full");
-    });
-}
-
-#[test]
-fn backlog_is_estimated_if_redis_does_not_report_it() {
-    with_real_clock(async {
-        let (server, coordinator) = setup().await;
         add(&server, "orders:0", 20_000);
-        fill(&server, 88);
-        // After `SETID`, Redis has no `lag` for the group.
-        for (cursor, expected) in [("500-0", &[0][..]), ("10000-0", &[])] {
-            server.exec(&["XGROUP", "SETID", "orders:0", "billing", cursor]);
-            check(&coordinator).await;
-            assert_eq!(marked(&server, "orders"), expected, "{cursor}");
+        acknowledge_all(&server, "orders:0", "billing");
+        for (percent, is_trimmed) in [(69, false), (71, true)] {
+            fill(&server, percent);
+            poll.run_once().await;
+            assert_eq!(server.query::<u64>(&["XLEN", "orders:0"]) < 20_000, is_trimmed, "{percent}%");
         }
     });
 }
 
 #[test]
-fn groups_with_different_pending_messages_leave_nothing_to_trim() {
+fn node_that_passes_a_threshold_ends_the_pause() {
+    with_real_clock(async {
+        let server = RedisServer::start();
+        let store = FaultyStore::new(server.store());
+        let mut settings = long_lease("a");
+        settings.lag.max_reads_per_second = 1;
+        let coordinator = start(settings, &store);
+        create_loaded(&coordinator, &orders(), 8).await;
+        add(&server, "orders:0", 20_000);
+        let (mut poll, mut check) = new_jobs(&coordinator);
+        fill(&server, 76);
+        poll.run_once().await;
+        check.run_once().await;
+        let nearly_full = coordinator.memory().nearly_full_shards();
+        assert_eq!(Vec::from_iter(nearly_full), [(("orders".to_owned(), "billing".to_owned()), 1)]);
+
+        let measurements = store.calls("shard_sizes");
+        fill(&server, 79);
+        check.run_once().await;
+        assert_eq!(store.calls("shard_sizes"), measurements, "the first measurement has started a pause");
+        fill(&server, 81);
+        check.run_once().await;
+        assert_eq!(marked(&server, "orders"), [0]);
+    });
+}
+
+#[test]
+fn backlog_that_would_not_fit_once_parked_is_reported_early() {
     with_real_clock(async {
         let (server, coordinator) = setup().await;
-        create_loaded(&coordinator, &key("orders", "mail"), 2).await;
-        add(&server, "orders:0", 10_000);
-        acknowledge_all(&server, "orders:0", "mail");
-        server.exec(&["XREADGROUP", "GROUP", "billing", "c", "STREAMS", "orders:0", ">"]);
-        add(&server, "orders:0", 10_000);
+        let script = "for i = 1, 30000 do redis.call('XADD', KEYS[1], '*', 'a', string.rep('x', 100)) end";
+        server.exec(&["EVAL", script, "1", "orders:0"]);
+        Sampling::new(Arc::clone(&coordinator.sampler)).run_once().await;
+        for (percent, warnings) in [(20, 0), (65, 1)] {
+            fill(&server, percent);
+            check(&coordinator).await;
+            assert_eq!(coordinator.memory().problems(|_| true).len(), warnings, "{percent}%");
+        }
+    });
+}
+
+#[test]
+fn burst_after_a_long_history_has_the_backlog_that_the_lag_shows() {
+    with_real_clock(async {
+        let (server, coordinator) = setup().await;
+        let history =
+            "for day = 1, 2000 do redis.call('XADD', KEYS[1], day * 86400000 .. '-0', 'a', 'b') end";
+        server.exec(&["EVAL", history, "1", "orders:0"]);
         acknowledge_all(&server, "orders:0", "billing");
-        server.exec(&["XREADGROUP", "GROUP", "mail", "c", "STREAMS", "orders:0", ">"]);
+        Sampling::new(Arc::clone(&coordinator.sampler)).run_once().await;
+        let burst = "for i = 1, 20000 do redis.call('XADD', KEYS[1], '*', 'a', string.rep('x', 1000)) end";
+        server.exec(&["EVAL", burst, "1", "orders:0"]);
         fill(&server, 85);
         check(&coordinator).await;
         assert_eq!(marked(&server, "orders"), [0]);
+    });
+}
+
+#[test]
+fn backlog_is_estimated_if_the_error_of_the_redis_counters_is_unknown() {
+    with_real_clock(async {
+        let (server, coordinator) = setup().await;
+        add(&server, "orders:0", 20_000);
+        fill(&server, 88);
+        for (cursor, expected) in [("10000-0", &[0][..]), ("18500-0", &[])] {
+            server.exec(&["XGROUP", "SETID", "orders:0", "billing", cursor]);
+            // A failover can lose the count of deliveries like this. Redis 6.2 has no such count.
+            let _ = server.try_query::<()>(&[
+                "XGROUP",
+                "SETID",
+                "orders:0",
+                "billing",
+                cursor,
+                "ENTRIESREAD",
+                "0",
+            ]);
+            check(&coordinator).await;
+            assert_eq!(marked(&server, "orders"), expected, "{cursor}");
+        }
     });
 }
 
@@ -159,29 +217,25 @@ fn backlog_of_large_messages_is_marked() {
 }
 
 #[test]
-fn unmanaged_group_is_reported_by_the_managed_ones() {
+fn group_without_an_actor_is_reported_by_the_others_and_removed_only_if_it_is_unmanaged() {
     with_real_clock(async {
-        let (server, coordinator) = setup().await;
-        add(&server, "orders:0", 20_000);
-        acknowledge_all(&server, "orders:0", "billing");
-        server.exec(&["XGROUP", "CREATE", "orders:0", "legacy", "0"]);
-        fill(&server, 85);
-        check(&coordinator).await;
-        assert!(problem(&coordinator, &orders()).unwrap().detail.contains("\"legacy\""));
-    });
-}
-
-#[test]
-fn stream_may_take_three_quarters_of_a_node_that_evicts() {
-    with_real_clock(async {
-        let (server, coordinator) = setup().await;
-        server.exec(&["CONFIG", "SET", "maxmemory-policy", "volatile-lru"]);
-        server.exec(&["SETRANGE", "cache", "12000000", "x"]);
-        add(&server, "orders:0", 5_000);
-        add(&server, "orders:1", 15_000);
-        fill(&server, 99);
-        check(&coordinator).await;
-        assert_eq!(marked(&server, "orders"), [1]);
+        for is_managed in [false, true] {
+            let (server, coordinator) = setup().await;
+            add(&server, "orders:0", 20_000);
+            acknowledge_all(&server, "orders:0", "billing");
+            let mut action = Action::RemoveFromRedis { consumer_group: "late".to_owned() };
+            if is_managed {
+                create(&start(long_lease("b"), &server.store()), &key("orders", "late"), 2).await;
+                action = Action::ShowLag;
+            } else {
+                server.exec(&["XGROUP", "CREATE", "orders:0", "late", "0"]);
+            }
+            fill(&server, 85);
+            check(&coordinator).await;
+            let problem = problem(&coordinator, &orders()).unwrap();
+            assert!(problem.detail.contains("\"late\""), "{problem:?}");
+            assert_eq!(problem.next_step.unwrap().action, action);
+        }
     });
 }
 
@@ -231,7 +285,7 @@ fn mark_without_a_measurement_is_cleared_once_it_is_old() {
 fn stream_that_is_loaded_after_the_first_check_has_its_marks_cleared_at_once() {
     with_real_clock(async {
         let (server, coordinator) = setup().await;
-        let mut check = new_check(&coordinator);
+        let (_poll, mut check) = new_jobs(&coordinator);
         check.run_once().await;
         create_loaded(&coordinator, &key("clicks", "g"), 2).await;
         server.exec(&["HSET", &fence_key("clicks", 1), "fullAt", "1"]);

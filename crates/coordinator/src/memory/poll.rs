@@ -1,7 +1,7 @@
 //! Polls the memory of the Redis nodes.
 //!
-//! [`Pressure`] trims a node that is short of memory at once. Separate jobs report what fills a node and
-//! mark its full shards, because their many reads must not delay trimming.
+//! [`Pressure`] trims a node that is short of memory at once. The check is a separate job, because its many
+//! reads must not delay trimming.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,18 +9,20 @@ use std::time::Duration;
 use rsc_actors::runtime::Job;
 use rsc_actors::runtime::backoff::quiet_delay;
 use rsc_actors::storage::Storage;
+use rsc_protocol::problems::Problem;
 use rsc_store::{MemoryUsage, NodeMemory};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
+use super::Reading;
+use super::problems::{eviction_problem, no_limit_problem};
+use super::thresholds::is_short;
 use crate::data::DataOperations;
-use crate::data::retention::pressure::{Pressure, TrimOutcome, is_short};
-use crate::monitoring::lag::filling::MemoryReading;
-use crate::monitoring::problems::memory::eviction_problem;
+use crate::data::retention::pressure::{Pressure, TrimOutcome};
 
-/// At 1% of `maxmemory` a second, a node is full 20 s after default retention starts to shrink.
+/// At 1% of `maxmemory` a second, a node is full 30 s after default retention starts to shrink.
 const MIN_DELAY: Duration = Duration::from_secs(1);
-/// After a check that found nothing to trim, the next one waits this many times as long as it took.
+/// After a poll that found nothing to trim, the next one waits this many times as long as it took.
 const IDLE_DELAY_FACTOR: u32 = 10;
 const MAX_IDLE_DELAY: Duration = Duration::from_secs(10);
 /// The longest delay while the memory use stays the same.
@@ -28,48 +30,40 @@ const MAX_QUIET_DELAY: Duration = Duration::from_secs(5);
 /// Even then, a burst that would fill an empty node in this time is noticed before the node is full.
 const BURST_FILL_TIME: Duration = Duration::from_secs(10);
 /// A master that does not reply must not delay a creation on the others.
-const EVICTION_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
+const CREATION_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Costs one `INFO` per node, and further reads only while a node is short of memory.
-pub(crate) struct MemoryCheck {
-    data: Arc<DataOperations>,
-    reading: watch::Sender<MemoryReading>,
-    trim_finished: Arc<Notify>,
+pub(crate) struct MemoryPoll {
+    pub(super) data: Arc<DataOperations>,
+    /// Empty before the first poll, and after one that failed.
+    pub(super) reading: watch::Sender<Reading>,
+    /// Notified once a pass has freed the memory that it could.
+    pub(super) trim_finished: Arc<Notify>,
     pressure: Pressure,
     last_trim: TrimOutcome,
     /// The reading with which later ones are compared, so that slow growth adds up to a change.
-    baseline: MemoryReading,
+    baseline: Reading,
     /// When a reading last differed from the baseline, and replaced it.
     changed_at: Instant,
 }
 
-impl MemoryCheck {
+impl MemoryPoll {
     pub(crate) fn new(data: Arc<DataOperations>) -> Self {
-        let reading = watch::Sender::new(MemoryReading::new());
-        MemoryCheck {
+        let reading = watch::Sender::new(Reading::new());
+        MemoryPoll {
             data,
             reading,
             trim_finished: Arc::default(),
             pressure: Pressure::default(),
             last_trim: TrimOutcome::NothingToTrim,
-            baseline: MemoryReading::new(),
+            baseline: Reading::new(),
             changed_at: Instant::now(),
         }
     }
-
-    /// Returns a receiver of the latest reading.
-    pub(crate) fn subscribe(&self) -> watch::Receiver<MemoryReading> {
-        self.reading.subscribe()
-    }
-
-    /// Returns what is notified once a pass has freed the memory that it could.
-    pub(crate) fn trim_finished(&self) -> Arc<Notify> {
-        Arc::clone(&self.trim_finished)
-    }
 }
 
-impl Job for MemoryCheck {
-    const NAME: &'static str = "memory_check";
+impl Job for MemoryPoll {
+    const NAME: &'static str = "memory_poll";
     const RUNS_AT_START: bool = true;
 
     async fn run_once(&mut self) {
@@ -91,7 +85,7 @@ impl Job for MemoryCheck {
 
     async fn wait(&self, last_pass: Duration) {
         let delay = match self.last_trim {
-            // A real backlog keeps a node short of memory, and each check then inspects all its shards.
+            // A real backlog keeps a node short of memory, and each poll then inspects all its shards.
             TrimOutcome::NothingToTrim => (last_pass * IDLE_DELAY_FACTOR).clamp(MIN_DELAY, MAX_IDLE_DELAY),
             // The search of one backlog can make a pass long. The other streams have grown meanwhile.
             TrimOutcome::Trimmed | TrimOutcome::Failed => MIN_DELAY,
@@ -102,15 +96,19 @@ impl Job for MemoryCheck {
     }
 }
 
-/// Returns the problem of a Redis master that may evict messages, as the warning of a creation. Best effort.
-pub(crate) async fn eviction_warning(storage: &Storage) -> Option<String> {
-    let messages = storage.store.message_store()?;
-    let nodes = tokio::time::timeout(EVICTION_CHECK_TIMEOUT, messages.memory_by_node()).await.ok()?.ok()?;
-    let problem = nodes.iter().find_map(|(node, memory)| eviction_problem(node, memory))?;
-    Some(format!("{}. {} {}.", problem.title, problem.detail, problem.next_step?.text))
+/// Returns the settings of Redis that put a new stream at risk, as the warnings of its creation. Best effort.
+pub(crate) async fn creation_warnings(storage: &Storage) -> Vec<String> {
+    let Some(messages) = storage.store.message_store() else { return Vec::new() };
+    let nodes = tokio::time::timeout(CREATION_CHECK_TIMEOUT, messages.memory_by_node()).await;
+    let Ok(Ok(nodes)) = nodes else { return Vec::new() };
+    let warning = |describe: fn(&str, &NodeMemory) -> Option<Problem>| {
+        let problem = nodes.iter().find_map(|(node, memory)| describe(node, memory))?;
+        Some(format!("{}. {} {}.", problem.title, problem.detail, problem.next_step?.text))
+    };
+    warning(eviction_problem).into_iter().chain(warning(no_limit_problem)).collect()
 }
 
-/// Returns how long a node whose memory use does not change may go without a check.
+/// Returns how long a node whose memory use does not change may go without a poll.
 fn longest_delay(memory: &NodeMemory) -> Duration {
     match memory.usage {
         MemoryUsage::Unlimited { .. } => MAX_QUIET_DELAY,
@@ -124,7 +122,7 @@ fn longest_delay(memory: &NodeMemory) -> Duration {
 }
 
 /// Returns whether the nodes and their limits are the same, and none has grown or shrunk by 1% of its limit.
-fn is_about_equal(before: &MemoryReading, now: &MemoryReading) -> bool {
+fn is_about_equal(before: &Reading, now: &Reading) -> bool {
     let is_close = |(before, now): (&NodeMemory, &NodeMemory)| match (before.usage, now.usage) {
         (
             MemoryUsage::Limited { used_bytes: used_before, max_bytes: max_before },
@@ -153,6 +151,6 @@ mod tests {
             };
             longest_delay(&memory).as_millis()
         };
-        assert_eq!([0, 50, 75, 81].map(delay_ms), [5_000, 5_000, 2_500, 1_000]);
+        assert_eq!([0, 50, 60, 71].map(delay_ms), [5_000, 5_000, 4_000, 1_000]);
     }
 }

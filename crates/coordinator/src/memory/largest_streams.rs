@@ -1,0 +1,282 @@
+//! Lists the largest streams of a node, and explains why their messages stay in Redis.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, HashMap};
+
+use rsc_protocol::memory::{LargeStream, MemoryHolder};
+use rsc_protocol::monitoring::FieldText;
+use rsc_protocol::problems::{Action, NextStep};
+use rsc_protocol::streams::RetentionHolder;
+use rsc_protocol::{format_bytes, pluralize};
+use rsc_store::{MemoryUsage, NodeMemory};
+
+use super::decision::{Cause, Holder};
+use super::measurement::{Footprint, GroupBacklog, RetentionKind, Size};
+use super::problems::next_step;
+use super::thresholds::{is_worth_discarding, percent};
+use crate::data::DataOperations;
+
+/// The streams that are listed for one node.
+const MAX_STREAMS: usize = 5;
+/// The groups that the explanation of one stream names.
+const MAX_NAMED_GROUPS: usize = 3;
+
+/// Some of a stream's keys on one node.
+pub(super) struct Usage<'m> {
+    prefix: &'m str,
+    size: Size,
+    contents: Contents<'m>,
+}
+
+enum Contents<'m> {
+    Shards(&'m Footprint),
+    DeadLetters { group: &'m str },
+}
+
+/// A group's backlog in all shards of one node.
+struct NodeBacklog {
+    cause: Cause,
+    count: u64,
+    /// The start of the key that causes most of it, if one does.
+    key: Option<FieldText>,
+}
+
+struct Explanation {
+    holder: MemoryHolder,
+    group: Option<String>,
+    key: Option<FieldText>,
+    description: String,
+    next_step: NextStep,
+}
+
+/// Returns the shards of each stream on a node, and the dead letters of each group.
+pub(super) fn usages<'m>(footprints: &BTreeMap<&'m str, &'m Footprint>) -> Vec<Usage<'m>> {
+    let mut usages = Vec::new();
+    for (&prefix, &footprint) in footprints {
+        let sizes = || footprint.shards.values().map(|usage| usage.size);
+        let length = sizes().map(|size| size.length).fold(0, u64::saturating_add);
+        let is_unmeasured = footprint.shards.is_empty() && !footprint.routed.is_empty();
+        let bytes = sum_bytes(sizes()).filter(|_| !is_unmeasured);
+        usages.push(Usage { prefix, size: Size { length, bytes }, contents: Contents::Shards(footprint) });
+        for (group, size) in &footprint.dead_letters {
+            usages.push(Usage { prefix, size: *size, contents: Contents::DeadLetters { group } });
+        }
+    }
+    usages
+}
+
+fn sum_bytes(mut sizes: impl Iterator<Item = Size>) -> Option<u64> {
+    sizes.try_fold(0_u64, |sum, size| Some(sum.saturating_add(size.bytes?)))
+}
+
+/// Returns the memory that `usages` do not account for, if that is known to be most of it.
+pub(super) fn other_bytes(memory: &NodeMemory, usages: &[Usage<'_>]) -> Option<u64> {
+    let MemoryUsage::Limited { used_bytes, .. } = memory.usage else { return None };
+    let in_streams = sum_bytes(usages.iter().map(|usage| usage.size))?;
+    Some(used_bytes.saturating_sub(in_streams)).filter(|other| *other > in_streams)
+}
+
+/// Explains the largest of a node's `usages`. Of the result, only `key` has message data.
+pub(super) async fn largest_streams(
+    data: &DataOperations,
+    memory: &NodeMemory,
+    mut usages: Vec<Usage<'_>>,
+) -> Vec<LargeStream> {
+    usages.retain(|usage| usage.size.length > 0);
+    if let MemoryUsage::Limited { used_bytes, .. } = memory.usage
+        && other_bytes(memory, &usages).is_some()
+    {
+        // Emptying a stream that rounds to 0% would not help.
+        usages.retain(|usage| usage.size.bytes.is_none_or(|bytes| percent(bytes, used_bytes) > 0));
+    }
+    usages.sort_by_key(|usage| Reverse((usage.size.bytes, usage.size.length)));
+
+    let mut largest_streams = Vec::new();
+    for Usage { prefix, size, contents } in usages.into_iter().take(MAX_STREAMS) {
+        let explanation = match contents {
+            Contents::DeadLetters { group } => explain_dead_letters(group),
+            Contents::Shards(footprint) => {
+                let behind = node_backlogs(footprint, is_worth_discarding(memory, size.bytes));
+                match explain_backlogs(&behind, size.length, footprint.retention) {
+                    Some(explanation) => explanation,
+                    None => explain_history(&behind, footprint.retention, &data.memory_holders(prefix).await),
+                }
+            }
+        };
+        let Explanation { holder, group, key, description, next_step } = explanation;
+        let bytes = size.bytes.map(|bytes| format!(" ({})", format_bytes(bytes))).unwrap_or_default();
+        let count = pluralize(size.length, "message");
+        largest_streams.push(LargeStream {
+            stream_prefix: prefix.to_owned(),
+            length: size.length,
+            memory_bytes: size.bytes,
+            held_by: holder,
+            consumer_group: group,
+            key,
+            detail: format!("Stream {prefix:?} has {count}{bytes} on the node: {description}."),
+            next_step,
+        });
+    }
+    largest_streams
+}
+
+/// Returns the groups that are behind, largest backlog first. Blaming a key suggests discarding its messages.
+fn node_backlogs(footprint: &Footprint, may_blame_key: bool) -> Vec<NodeBacklog> {
+    let mut by_group: BTreeMap<&String, Vec<&GroupBacklog>> = BTreeMap::new();
+    for (group, backlog) in footprint.shards.values().flat_map(|usage| &usage.backlogs) {
+        by_group.entry(group).or_default().push(backlog);
+    }
+    let mut behind = Vec::new();
+    for (group, backlogs) in by_group {
+        let count = backlogs.iter().map(|backlog| backlog.count()).fold(0, u64::saturating_add);
+        // A key that comes from a field can be in several shards.
+        let mut by_key: HashMap<&FieldText, u64> = HashMap::new();
+        for (key, waiting) in backlogs.iter().filter_map(|backlog| backlog.largest_key.as_ref()) {
+            let sum = by_key.entry(key).or_default();
+            *sum = sum.saturating_add(*waiting);
+        }
+        let largest = by_key.into_iter().find(|(_, waiting)| may_blame_key && *waiting > count / 2);
+        let key = largest.map(|(key, _)| key.clone());
+        let holder = Holder::of_backlog(backlogs.iter().any(|backlog| backlog.is_managed), key.is_some());
+        behind.push(NodeBacklog { cause: Cause { group: group.clone(), holder }, count, key });
+    }
+    behind.retain(|backlog| backlog.count > 0);
+    behind.sort_by_key(|backlog| Reverse(backlog.count));
+    behind
+}
+
+/// Names the groups that have not acknowledged most of a stream's `length` messages, if there are any.
+fn explain_backlogs(behind: &[NodeBacklog], length: u64, retention: RetentionKind) -> Option<Explanation> {
+    let holding: Vec<_> = behind.iter().filter(|backlog| backlog.count >= length / 2).collect();
+    let (largest, others) = holding.split_first()?;
+    let mut explanation = explain_backlog(largest);
+    // If only the first group caught up, these would still keep the messages.
+    for other in others.iter().take(MAX_NAMED_GROUPS - 1) {
+        explanation.description += &format!(", and {}", explain_backlog(other).description);
+    }
+    if holding.len() > MAX_NAMED_GROUPS {
+        let more = pluralize((holding.len() - MAX_NAMED_GROUPS) as u64, "more group");
+        explanation.description += &format!(", as well as {more}");
+    }
+    if let Some(setting) = explain_setting(retention) {
+        explanation.description += &format!(", and {}", setting.description);
+    }
+    Some(explanation)
+}
+
+/// Explains a stream of mostly acknowledged messages. `holders` are the groups that hold back its retention.
+fn explain_history(
+    behind: &[NodeBacklog],
+    retention: RetentionKind,
+    holders: &[RetentionHolder],
+) -> Explanation {
+    // Only retention sees a seek, for example.
+    if let Some(RetentionHolder { consumer_group, oldest_id, unmanaged, .. }) = holders.first() {
+        let next_step = if *unmanaged {
+            next_step(&Cause { group: consumer_group.clone(), holder: Holder::Unmanaged })
+        } else {
+            NextStep::new("See why the group does not advance", Action::ShowLag)
+        };
+        return Explanation {
+            holder: MemoryHolder::Backlog,
+            group: Some(consumer_group.clone()),
+            key: None,
+            description: format!("group {consumer_group:?} holds back retention at message {oldest_id}"),
+            next_step,
+        };
+    }
+    // Default retention leaves little but the backlogs.
+    let known = explain_setting(retention).or_else(|| behind.first().map(explain_backlog));
+    known.unwrap_or_else(|| Explanation {
+        holder: MemoryHolder::Nothing,
+        group: None,
+        key: None,
+        description: "nothing is known to hold them back".to_owned(),
+        next_step: NextStep::new("If the stream does not shrink, check its retention", Action::SetRetention),
+    })
+}
+
+fn explain_backlog(NodeBacklog { cause, count, key }: &NodeBacklog) -> Explanation {
+    let count = pluralize(*count, "unprocessed message");
+    let description = match cause.holder {
+        Holder::Unmanaged => format!("group {:?} holds back retention with about {count}", cause.group),
+        Holder::Key => format!("group {:?} has about {count}, mostly because of one key", cause.group),
+        Holder::Backlog | Holder::DeadLetters => format!("group {:?} has about {count}", cause.group),
+    };
+    let group = Some(cause.group.clone());
+    Explanation {
+        holder: MemoryHolder::Backlog,
+        group,
+        key: key.clone(),
+        description,
+        next_step: next_step(cause),
+    }
+}
+
+fn explain_dead_letters(group: &str) -> Explanation {
+    Explanation {
+        holder: MemoryHolder::DeadLetters,
+        group: Some(group.to_owned()),
+        key: None,
+        description: format!("they are dead letters of group {group:?}"),
+        next_step: next_step(&Cause { group: group.to_owned(), holder: Holder::DeadLetters }),
+    }
+}
+
+/// Returns the setting that keeps acknowledged messages although Redis is short of memory.
+fn explain_setting(retention: RetentionKind) -> Option<Explanation> {
+    let (holder, description, step) = match retention {
+        RetentionKind::Default | RetentionKind::Unknown => return None,
+        RetentionKind::Window => (
+            MemoryHolder::RetentionWindow,
+            "its retention window keeps acknowledged messages",
+            "Shorten the stream's retention window",
+        ),
+        RetentionKind::Off => (
+            MemoryHolder::NoRetention,
+            "it has no retention, so acknowledged messages stay",
+            "Turn the stream's retention on",
+        ),
+    };
+    let next_step = NextStep::new(step, Action::SetRetention);
+    Some(Explanation { holder, group: None, key: None, description: description.to_owned(), next_step })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Explains 1,000 messages, of which `slow` has not acknowledged `lag`, and `fast` half as many.
+    fn explained(lag: u64, retention: RetentionKind) -> Explanation {
+        let group = |name: &str, count| {
+            let cause = Cause { group: name.to_owned(), holder: Holder::Backlog };
+            NodeBacklog { cause, count, key: None }
+        };
+        let mut behind = vec![group("slow", lag), group("fast", lag / 2)];
+        behind.retain(|backlog| backlog.count > 0);
+        explain_backlogs(&behind, 1_000, retention)
+            .unwrap_or_else(|| explain_history(&behind, retention, &[]))
+    }
+
+    #[test]
+    fn names_what_holds_most_of_a_stream() {
+        for (lag, retention, holder, group) in [
+            (900, RetentionKind::Default, MemoryHolder::Backlog, Some("slow")),
+            (900, RetentionKind::Off, MemoryHolder::Backlog, Some("slow")),
+            (1, RetentionKind::Default, MemoryHolder::Backlog, Some("slow")),
+            (1, RetentionKind::Window, MemoryHolder::RetentionWindow, None),
+            (1, RetentionKind::Off, MemoryHolder::NoRetention, None),
+            (0, RetentionKind::Default, MemoryHolder::Nothing, None),
+        ] {
+            let stream = explained(lag, retention);
+            assert_eq!((stream.holder, stream.group.as_deref()), (holder, group), "{}", stream.description);
+        }
+        assert!(explained(900, RetentionKind::Off).description.contains("no retention"));
+    }
+
+    #[test]
+    fn names_every_group_that_holds_most_of_a_stream() {
+        let names_both = |lag| explained(lag, RetentionKind::Default).description.contains("\"fast\"");
+        assert_eq!([900, 1_000].map(names_both), [false, true]);
+    }
+}

@@ -1,0 +1,292 @@
+//! Turns the result of a check into the problems of nodes and streams, and logs the new ones.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, HashSet};
+use std::time::Duration;
+
+use rsc_actors::Registry;
+use rsc_protocol::memory::{MemoryCondition, MemoryProblem};
+use rsc_protocol::problems::Problem;
+use rsc_protocol::{GroupKey, ShardSet};
+use rsc_store::NodeMemory;
+use tokio::time::Instant;
+
+use super::Reading;
+use super::decision::{Cause, Decision, outgrowing_bytes, shortage};
+use super::largest_streams::{largest_streams, other_bytes, usages};
+use super::measurement::Measurement;
+use super::problems::{
+    eviction_problem, full_shards_problem, nearly_full_shards_problem, no_limit_problem, shortage_problem,
+};
+use super::thresholds::percent_of_limit;
+use crate::data::DataOperations;
+
+/// A full node or shard accepts a few messages whenever some memory is freed. It counts as full for this
+/// long after a rejection, so that the error does not come and go.
+const FULL_AFTER_REJECTION: Duration = Duration::from_secs(15);
+
+#[derive(Default)]
+pub(super) struct Report {
+    pub(super) nodes: Reading,
+    /// The most serious first.
+    pub(super) node_findings: Vec<NodeFinding>,
+    /// By stream prefix.
+    pub(super) stream_findings: BTreeMap<String, Vec<StreamFinding>>,
+    /// When each node was last seen to reject a command for lack of memory.
+    rejected_at: BTreeMap<String, Instant>,
+    /// The marks that this instance has set lately, by stream prefix and shard.
+    marks: BTreeMap<(String, u32), Mark>,
+}
+
+pub(super) struct NodeFinding {
+    pub(super) problem: MemoryProblem,
+    /// The prefixes of the streams whose groups list the problem, or `None` for all.
+    streams: Option<HashSet<String>>,
+}
+
+/// Shards that are full or nearly full.
+pub(super) struct StreamFinding {
+    pub(super) cause: Cause,
+    pub(super) problem: Problem,
+    /// Whether this instance has loaded the group of the `cause`. If not, every group of the stream lists it.
+    is_group_loaded: bool,
+}
+
+#[derive(Clone)]
+struct Mark {
+    cause: Cause,
+    set_at: Instant,
+}
+
+impl Report {
+    /// Returns the most serious problem of each condition that affects a stream.
+    pub(super) fn node_problems_of(&self, prefix: &str) -> Vec<&MemoryProblem> {
+        let affects =
+            |finding: &&NodeFinding| finding.streams.as_ref().is_none_or(|streams| streams.contains(prefix));
+        let mut problems: Vec<_> =
+            self.node_findings.iter().filter(affects).map(|finding| &finding.problem).collect();
+        problems.dedup_by_key(|problem| problem.condition);
+        problems
+    }
+
+    /// Reports the shards that a group fills.
+    pub(super) fn shard_problems_of(&self, group: &GroupKey) -> impl Iterator<Item = &Problem> {
+        let findings = self.stream_findings.get(group.stream_prefix()).into_iter().flatten();
+        let own = findings
+            .filter(|finding| finding.cause.group == group.consumer_group() || !finding.is_group_loaded);
+        own.map(|finding| &finding.problem)
+    }
+
+    /// Builds the report that follows this one. `decisions` are by stream prefix.
+    pub(super) async fn next(
+        &self,
+        data: &DataOperations,
+        nodes: Reading,
+        measured: &Measurement,
+        decisions: &BTreeMap<String, Decision>,
+    ) -> Report {
+        let now = Instant::now();
+        let rejected_at = self.rejections(&nodes, now);
+        let mut marks = self.marks.clone();
+        marks.retain(|_, mark| now - mark.set_at < FULL_AFTER_REJECTION);
+        let mut overflowing_nodes = HashSet::new();
+        for (prefix, Decision { full, nearly_full, .. }) in decisions {
+            for (shard, overflow) in full {
+                marks.insert((prefix.clone(), *shard), Mark { cause: overflow.cause.clone(), set_at: now });
+            }
+            overflowing_nodes
+                .extend(full.values().chain(nearly_full.values()).map(|overflow| &overflow.node));
+        }
+
+        let mut fullest_first = Vec::from_iter(&nodes);
+        fullest_first.sort_by_key(|(_, memory)| Reverse(percent_of_limit(memory)));
+        let mut node_findings = Vec::new();
+        for (node, memory) in fullest_first {
+            node_findings.extend(setting_findings(node, memory));
+            let footprints = measured.on(node);
+            let outgrowing_bytes = outgrowing_bytes(memory, &footprints);
+            let would_fill = outgrowing_bytes.is_some() || overflowing_nodes.contains(node);
+            let predicted = would_fill.then_some(MemoryCondition::Filling);
+            let Some(condition) = shortage(memory, rejected_at.contains_key(node)).or(predicted) else {
+                continue;
+            };
+            let usages = usages(&footprints);
+            let problem =
+                shortage_problem(node, memory, condition, other_bytes(memory, &usages), outgrowing_bytes);
+            let largest_streams = largest_streams(data, memory, usages).await;
+            let problem = MemoryProblem { node: node.clone(), condition, problem, largest_streams };
+            let with_shards = footprints.iter().filter(|(_, footprint)| !footprint.routed.is_empty());
+            // The only master has every stream, also those that have not been loaded.
+            let streams =
+                (nodes.len() > 1).then(|| with_shards.map(|(prefix, _)| (*prefix).to_owned()).collect());
+            node_findings.push(NodeFinding { problem, streams });
+        }
+        node_findings.sort_by_key(|finding| finding.problem.condition);
+
+        let stream_findings = stream_findings(&data.catalog.registry, &marks, decisions);
+        let report = Report { nodes, node_findings, stream_findings, rejected_at, marks };
+        report.log_node_changes(self);
+        report.log_stream_changes(self);
+        report
+    }
+
+    /// Returns when each of `nodes` last rejected a command, given that this is the previous report.
+    ///
+    /// Redis counts a command's own size, so it rejects large messages while it is below `maxmemory`. Only
+    /// its count of rejections shows that.
+    fn rejections(&self, nodes: &Reading, now: Instant) -> BTreeMap<String, Instant> {
+        let mut rejected_at = self.rejected_at.clone();
+        rejected_at.retain(|_, at| now - *at < FULL_AFTER_REJECTION);
+        for (node, memory) in nodes {
+            let before = self.nodes.get(node);
+            if before.is_some_and(|before| memory.rejected_commands > before.rejected_commands) {
+                rejected_at.insert(node.clone(), now);
+            }
+        }
+        rejected_at
+    }
+
+    fn log_node_changes(&self, before: &Report) {
+        for finding in &self.node_findings {
+            let MemoryProblem { node, problem, largest_streams, .. } = &finding.problem;
+            let Problem { kind, title, detail, next_step, .. } = problem;
+            let mut earlier = before.node_findings.iter().map(|finding| &finding.problem);
+            if earlier.any(|earlier| earlier.node == *node && earlier.problem.title == *title) {
+                continue;
+            }
+            let hint = next_step.as_ref().map(|step| step.text.as_str());
+            let largest = largest_streams.first().map(|stream| stream.detail.as_str());
+            if problem.is_error() {
+                tracing::error!(
+                    node,
+                    ?kind,
+                    problem = title,
+                    detail,
+                    hint,
+                    largest,
+                    "Redis node has a problem"
+                );
+            } else {
+                tracing::warn!(
+                    node,
+                    ?kind,
+                    problem = title,
+                    detail,
+                    hint,
+                    largest,
+                    "Redis node has a problem"
+                );
+            }
+        }
+    }
+
+    fn log_stream_changes(&self, before: &Report) {
+        for stream in
+            before.stream_findings.keys().filter(|prefix| !self.stream_findings.contains_key(*prefix))
+        {
+            tracing::info!(stream, "shards have room again");
+        }
+        for (stream, findings) in &self.stream_findings {
+            for StreamFinding { cause, problem, .. } in findings {
+                let Problem { kind, detail, .. } = problem;
+                let mut earlier = before.stream_findings.get(stream).into_iter().flatten();
+                if earlier.any(|earlier| earlier.cause == *cause && earlier.problem.kind == *kind) {
+                    continue;
+                }
+                if problem.is_error() {
+                    tracing::error!(stream, ?kind, detail, "shards refuse new messages");
+                } else {
+                    tracing::warn!(stream, ?kind, detail, "shards are nearly full");
+                }
+            }
+        }
+    }
+}
+
+/// Reports the settings of a node that put messages at risk.
+fn setting_findings(node: &str, memory: &NodeMemory) -> impl Iterator<Item = NodeFinding> {
+    let finding = |problem, streams| {
+        let condition = MemoryCondition::MayEvict;
+        let problem =
+            MemoryProblem { node: node.to_owned(), condition, problem, largest_streams: Vec::new() };
+        NodeFinding { problem, streams }
+    };
+    // Eviction affects every stream, because metadata can be on any node.
+    let eviction = eviction_problem(node, memory).map(|problem| finding(problem, None));
+    // It is the default of Redis to have no limit. That must not hide the status of every group.
+    let no_limit = no_limit_problem(node, memory).map(|problem| finding(problem, Some(HashSet::new())));
+    eviction.into_iter().chain(no_limit)
+}
+
+/// Returns one finding for each cause of a stream's full shards, and one for each of its nearly full ones.
+fn stream_findings(
+    registry: &Registry,
+    marks: &BTreeMap<(String, u32), Mark>,
+    decisions: &BTreeMap<String, Decision>,
+) -> BTreeMap<String, Vec<StreamFinding>> {
+    let mut full: BTreeMap<(&String, &Cause), ShardSet> = BTreeMap::new();
+    for ((prefix, shard), mark) in marks {
+        full.entry((prefix, &mark.cause)).or_default().insert(*shard);
+    }
+    let mut nearly_full: BTreeMap<(&String, &Cause), ShardSet> = BTreeMap::new();
+    for (prefix, decision) in decisions {
+        for (shard, overflow) in &decision.nearly_full {
+            if !marks.contains_key(&(prefix.clone(), *shard)) {
+                nearly_full.entry((prefix, &overflow.cause)).or_default().insert(*shard);
+            }
+        }
+    }
+
+    let mut findings: BTreeMap<String, Vec<StreamFinding>> = BTreeMap::new();
+    let mut add = |prefix: &String, cause: &Cause, problem| {
+        let is_group_loaded =
+            GroupKey::new(prefix, &cause.group).is_ok_and(|group| registry.is_known_to_exist(&group));
+        let finding = StreamFinding { cause: cause.clone(), problem, is_group_loaded };
+        findings.entry(prefix.clone()).or_default().push(finding);
+    };
+    for ((prefix, cause), shards) in full {
+        add(prefix, cause, full_shards_problem(prefix, shards, cause));
+    }
+    for ((prefix, cause), shards) in nearly_full {
+        add(prefix, cause, nearly_full_shards_problem(prefix, shards, cause));
+    }
+    findings
+}
+
+#[cfg(test)]
+mod tests {
+    use rsc_store::MemoryUsage;
+
+    use super::*;
+
+    fn reading(percent: u64, rejected_commands: u64) -> Reading {
+        let usage = MemoryUsage::Limited { used_bytes: percent, max_bytes: 100 };
+        let memory = NodeMemory {
+            usage,
+            is_full: false,
+            rejected_commands,
+            evicts_keys: false,
+            evicting_policy: None,
+        };
+        Reading::from([("a".to_owned(), memory)])
+    }
+
+    #[test]
+    fn node_below_its_limit_is_full_while_it_rejects_commands() {
+        let start = Instant::now();
+        let mut report = Report::default();
+        for (seconds, percent, rejected_commands, expected) in [
+            // Rejections from before the first reading say nothing about the present.
+            (0, 99, 7, Some(MemoryCondition::Filling)),
+            (5, 99, 8, Some(MemoryCondition::Full)),
+            (15, 99, 8, Some(MemoryCondition::Full)),
+            (20, 99, 8, Some(MemoryCondition::Filling)),
+            (25, 50, 9, None),
+        ] {
+            let nodes = reading(percent, rejected_commands);
+            let rejected_at = report.rejections(&nodes, start + Duration::from_secs(seconds));
+            assert_eq!(shortage(&nodes["a"], rejected_at.contains_key("a")), expected, "after {seconds}s");
+            report = Report { nodes, rejected_at, ..Report::default() };
+        }
+    }
+}
