@@ -103,7 +103,7 @@ async fn backlog_is_refused_and_reported_until_it_has_shrunk() {
     Tool::on(&fixture.redis).doctor().await.expect("shard.full", "error", "Publishing fails");
     wait_until("health names the group, and the metrics have its problem", async || {
         let metrics = String::from_utf8(fixture.daemon.api().get("/metrics").await.body).unwrap();
-        fixture.health().await.contains("the backlog of group \"g\" would otherwise")
+        fixture.health().await.contains("error: orders/g: SHARD_FULL")
             && metrics.contains("kind=\"SHARD_FULL\"")
     })
     .await;

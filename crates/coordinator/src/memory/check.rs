@@ -12,6 +12,7 @@ use std::time::Duration;
 use futures_util::{StreamExt, stream};
 use rsc_actors::Registry;
 use rsc_actors::runtime::Job;
+use rsc_actors::storage::catalog::Catalog;
 use rsc_protocol::ShardSet;
 use rsc_protocol::keys::shard_key;
 use rsc_store::{MessageStore, NodeMemory, StoreError};
@@ -23,7 +24,6 @@ use super::measurement::{Footprints, KnownStream, LagSamples, Measurement, Surve
 use super::poll::MemoryPoll;
 use super::thresholds::{Level, is_short};
 use super::{Memory, Reading};
-use crate::data::DataOperations;
 use crate::stream::samples::MAX_CONCURRENT_READS;
 
 /// A mark that no instance has renewed for this long is cleared without a measurement.
@@ -40,7 +40,7 @@ const MAX_WAIT_FOR_TRIM: Duration = Duration::from_secs(1);
 /// Costs no read while the nodes have enough memory and no fence is due.
 pub(crate) struct MemoryCheck {
     memory: Arc<Memory>,
-    data: Arc<DataOperations>,
+    catalog: Arc<Catalog>,
     lag: Arc<dyn LagSamples>,
     polled: watch::Receiver<Reading>,
     trim_finished: Arc<Notify>,
@@ -58,7 +58,7 @@ impl MemoryCheck {
     pub(crate) fn new(memory: Arc<Memory>, poll: &MemoryPoll, lag: Arc<dyn LagSamples>) -> Self {
         MemoryCheck {
             memory,
-            data: Arc::clone(&poll.data),
+            catalog: Arc::clone(&poll.data.catalog),
             lag,
             polled: poll.reading.subscribe(),
             trim_finished: Arc::clone(&poll.trim_finished),
@@ -104,11 +104,11 @@ impl MemoryCheck {
 
     /// Returns the time that `reads` take from `lag.max-reads-per-second`.
     fn price(&self, reads: u64) -> Duration {
-        Duration::from_secs(reads) / self.data.storage.settings.lag.max_reads_per_second.max(1)
+        Duration::from_secs(reads) / self.catalog.storage.settings.lag.max_reads_per_second.max(1)
     }
 
-    async fn report(&self, nodes: Reading, measured: &Measurement, decisions: &BTreeMap<String, Decision>) {
-        let report = self.memory.report().next(&self.data, nodes, measured, decisions).await;
+    fn report(&self, nodes: Reading, measured: &Measurement, decisions: &BTreeMap<String, Decision>) {
+        let report = self.memory.report().next(&self.catalog.registry, nodes, measured, decisions);
         *self.memory.report.write() = Arc::new(report);
     }
 }
@@ -117,25 +117,25 @@ impl Job for MemoryCheck {
     const NAME: &'static str = "memory_check";
 
     async fn run_once(&mut self) {
-        let storage = Arc::clone(&self.data.storage);
+        let storage = Arc::clone(&self.catalog.storage);
         let Ok(messages) = storage.messages() else { return };
-        let streams = known_streams(&self.data.catalog.registry);
+        let streams = known_streams(&self.catalog.registry);
         let due_fences = self.due_fences(&streams);
         let polled = self.polled.borrow().clone();
         let has_enough_memory = !polled.values().any(is_short) && self.due_nodes(&polled).is_empty();
         if has_enough_memory && due_fences.values().all(ShardSet::is_empty) {
-            return self.report(polled, &Measurement::default(), &BTreeMap::new()).await;
+            return self.report(polled, &Measurement::default(), &BTreeMap::new());
         }
         // The poll is from before the trimming, which can also delay the next one.
         let Ok(nodes) = messages.memory_by_node().await else {
             // The health check reports the failure.
-            return self.report(Reading::new(), &Measurement::default(), &BTreeMap::new()).await;
+            return self.report(Reading::new(), &Measurement::default(), &BTreeMap::new());
         };
         if self.is_paused(&nodes) {
             return;
         }
 
-        let survey = Survey { catalog: &self.data.catalog, messages, lag: &*self.lag, streams: &streams };
+        let survey = Survey { catalog: &self.catalog, messages, lag: &*self.lag, streams: &streams };
         let measured = survey.measure(&nodes, &self.due_nodes(&nodes)).await;
         let mut updates = Vec::new();
         for (prefix, due) in &due_fences {
@@ -154,7 +154,7 @@ impl Job for MemoryCheck {
         self.marked.retain(|_, marked| !marked.is_empty());
         self.inspected = streams.into_iter().map(|(prefix, stream)| (prefix, stream.shard_count)).collect();
         self.paused_until = Instant::now() + self.price(measured.cost).min(MAX_PAUSE);
-        self.report(nodes, &measured, &decisions).await;
+        self.report(nodes, &measured, &decisions);
     }
 
     async fn wait(&self, _last_pass: Duration) {

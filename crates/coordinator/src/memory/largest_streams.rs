@@ -1,4 +1,4 @@
-//! Lists the largest streams of a node, and explains why their messages stay in Redis.
+//! Lists the largest streams of a node, and explains why their messages stay in Redis. Performs no I/O.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
@@ -6,7 +6,6 @@ use std::collections::{BTreeMap, HashMap};
 use rsc_protocol::memory::{LargeStream, MemoryHolder};
 use rsc_protocol::monitoring::FieldText;
 use rsc_protocol::problems::{Action, NextStep};
-use rsc_protocol::streams::RetentionHolder;
 use rsc_protocol::{format_bytes, pluralize};
 use rsc_store::{MemoryUsage, NodeMemory};
 
@@ -14,24 +13,11 @@ use super::decision::{Cause, Holder};
 use super::measurement::{Footprint, GroupBacklog, RetentionKind, Size};
 use super::problems::next_step;
 use super::thresholds::{is_worth_discarding, percent};
-use crate::data::DataOperations;
 
 /// The streams that are listed for one node.
 const MAX_STREAMS: usize = 5;
 /// The groups that the explanation of one stream names.
 const MAX_NAMED_GROUPS: usize = 3;
-
-/// Some of a stream's keys on one node.
-pub(super) struct Usage<'m> {
-    prefix: &'m str,
-    size: Size,
-    contents: Contents<'m>,
-}
-
-enum Contents<'m> {
-    Shards(&'m Footprint),
-    DeadLetters { group: &'m str },
-}
 
 /// A group's backlog in all shards of one node.
 struct NodeBacklog {
@@ -49,75 +35,74 @@ struct Explanation {
     next_step: NextStep,
 }
 
-/// Returns the shards of each stream on a node, and the dead letters of each group.
-pub(super) fn usages<'m>(footprints: &BTreeMap<&'m str, &'m Footprint>) -> Vec<Usage<'m>> {
-    let mut usages = Vec::new();
-    for (&prefix, &footprint) in footprints {
-        let sizes = || footprint.shards.values().map(|usage| usage.size);
-        let length = sizes().map(|size| size.length).fold(0, u64::saturating_add);
-        let is_unmeasured = footprint.shards.is_empty() && !footprint.routed.is_empty();
-        let bytes = sum_bytes(sizes()).filter(|_| !is_unmeasured);
-        usages.push(Usage { prefix, size: Size { length, bytes }, contents: Contents::Shards(footprint) });
-        for (group, size) in &footprint.dead_letters {
-            usages.push(Usage { prefix, size: *size, contents: Contents::DeadLetters { group } });
+impl Explanation {
+    /// Of the result, only `key` has message data.
+    fn of_stream(self, prefix: &str, Size { length, bytes }: Size) -> LargeStream {
+        let size = bytes.map(|bytes| format!(" ({})", format_bytes(bytes))).unwrap_or_default();
+        let count = pluralize(length, "message");
+        LargeStream {
+            stream_prefix: prefix.to_owned(),
+            length,
+            memory_bytes: bytes,
+            held_by: self.holder,
+            consumer_group: self.group,
+            key: self.key,
+            detail: format!("Stream {prefix:?} has {count}{size} on the node: {}.", self.description),
+            next_step: self.next_step,
         }
     }
-    usages
 }
 
-fn sum_bytes(mut sizes: impl Iterator<Item = Size>) -> Option<u64> {
-    sizes.try_fold(0_u64, |sum, size| Some(sum.saturating_add(size.bytes?)))
-}
-
-/// Returns the memory that `usages` do not account for, if that is known to be most of it.
-pub(super) fn other_bytes(memory: &NodeMemory, usages: &[Usage<'_>]) -> Option<u64> {
+/// Returns the memory outside the streams of a node, if that is known to be most of it.
+pub(super) fn other_bytes(memory: &NodeMemory, footprints: &BTreeMap<&str, &Footprint>) -> Option<u64> {
     let MemoryUsage::Limited { used_bytes, .. } = memory.usage else { return None };
-    let in_streams = sum_bytes(usages.iter().map(|usage| usage.size))?;
+    let mut sizes = Vec::new();
+    for footprint in footprints.values() {
+        sizes.push(shards_size(footprint));
+        sizes.extend(footprint.dead_letters.values());
+    }
+    let in_streams = sum(sizes.into_iter()).bytes?;
     Some(used_bytes.saturating_sub(in_streams)).filter(|other| *other > in_streams)
 }
 
-/// Explains the largest of a node's `usages`. Of the result, only `key` has message data.
-pub(super) async fn largest_streams(
-    data: &DataOperations,
+/// Explains the largest of the `footprints` on a node. Each group's dead letters count separately.
+pub(super) fn largest_streams(
     memory: &NodeMemory,
-    mut usages: Vec<Usage<'_>>,
+    footprints: &BTreeMap<&str, &Footprint>,
 ) -> Vec<LargeStream> {
-    usages.retain(|usage| usage.size.length > 0);
+    let mut streams = Vec::new();
+    for (prefix, footprint) in footprints {
+        let size = shards_size(footprint);
+        let behind = node_backlogs(footprint, is_worth_discarding(memory, size.bytes));
+        streams.push(explain_shards(&behind, size.length, footprint.retention).of_stream(prefix, size));
+        for (group, size) in &footprint.dead_letters {
+            streams.push(explain_dead_letters(group).of_stream(prefix, *size));
+        }
+    }
+    streams.retain(|stream| stream.length > 0);
     if let MemoryUsage::Limited { used_bytes, .. } = memory.usage
-        && other_bytes(memory, &usages).is_some()
+        && other_bytes(memory, footprints).is_some()
     {
         // Emptying a stream that rounds to 0% would not help.
-        usages.retain(|usage| usage.size.bytes.is_none_or(|bytes| percent(bytes, used_bytes) > 0));
+        streams.retain(|stream| stream.memory_bytes.is_none_or(|bytes| percent(bytes, used_bytes) > 0));
     }
-    usages.sort_by_key(|usage| Reverse((usage.size.bytes, usage.size.length)));
+    streams.sort_by_key(|stream| Reverse((stream.memory_bytes, stream.length)));
+    streams.truncate(MAX_STREAMS);
+    streams
+}
 
-    let mut largest_streams = Vec::new();
-    for Usage { prefix, size, contents } in usages.into_iter().take(MAX_STREAMS) {
-        let explanation = match contents {
-            Contents::DeadLetters { group } => explain_dead_letters(group),
-            Contents::Shards(footprint) => {
-                let behind = node_backlogs(footprint, is_worth_discarding(memory, size.bytes));
-                match explain_backlogs(&behind, size.length, footprint.retention) {
-                    Some(explanation) => explanation,
-                    None => explain_history(&behind, footprint.retention, &data.memory_holders(prefix).await),
-                }
-            }
-        };
-        let Explanation { holder, group, key, description, next_step } = explanation;
-        let bytes = size.bytes.map(|bytes| format!(" ({})", format_bytes(bytes))).unwrap_or_default();
-        let count = pluralize(size.length, "message");
-        largest_streams.push(LargeStream {
-            stream_prefix: prefix.to_owned(),
-            length: size.length,
-            memory_bytes: size.bytes,
-            held_by: holder,
-            consumer_group: group,
-            key,
-            detail: format!("Stream {prefix:?} has {count}{bytes} on the node: {description}."),
-            next_step,
-        });
+fn shards_size(footprint: &Footprint) -> Size {
+    if footprint.shards.is_empty() && !footprint.routed.is_empty() {
+        return Size { length: 0, bytes: None };
     }
-    largest_streams
+    sum(footprint.shards.values().map(|usage| usage.size))
+}
+
+fn sum(sizes: impl Iterator<Item = Size>) -> Size {
+    sizes.fold(Size { length: 0, bytes: Some(0) }, |sum, size| Size {
+        length: sum.length.saturating_add(size.length),
+        bytes: sum.bytes.zip(size.bytes).map(|(sum, bytes)| sum.saturating_add(bytes)),
+    })
 }
 
 /// Returns the groups that are behind, largest backlog first. Blaming a key suggests discarding its messages.
@@ -145,10 +130,23 @@ fn node_backlogs(footprint: &Footprint, may_blame_key: bool) -> Vec<NodeBacklog>
     behind
 }
 
-/// Names the groups that have not acknowledged most of a stream's `length` messages, if there are any.
-fn explain_backlogs(behind: &[NodeBacklog], length: u64, retention: RetentionKind) -> Option<Explanation> {
+/// Names the groups that have not acknowledged most of a stream's `length` messages, or else its retention.
+fn explain_shards(behind: &[NodeBacklog], length: u64, retention: RetentionKind) -> Explanation {
+    let setting = explain_setting(retention);
     let holding: Vec<_> = behind.iter().filter(|backlog| backlog.count >= length / 2).collect();
-    let (largest, others) = holding.split_first()?;
+    let Some((largest, others)) = holding.split_first() else {
+        // Default retention leaves little but the backlogs.
+        return setting.or_else(|| behind.first().map(explain_backlog)).unwrap_or_else(|| Explanation {
+            holder: MemoryHolder::Nothing,
+            group: None,
+            key: None,
+            description: "nothing is known to hold them back".to_owned(),
+            next_step: NextStep::new(
+                "If the stream does not shrink, check its retention",
+                Action::SetRetention,
+            ),
+        });
+    };
     let mut explanation = explain_backlog(largest);
     // If only the first group caught up, these would still keep the messages.
     for other in others.iter().take(MAX_NAMED_GROUPS - 1) {
@@ -158,42 +156,10 @@ fn explain_backlogs(behind: &[NodeBacklog], length: u64, retention: RetentionKin
         let more = pluralize((holding.len() - MAX_NAMED_GROUPS) as u64, "more group");
         explanation.description += &format!(", as well as {more}");
     }
-    if let Some(setting) = explain_setting(retention) {
+    if let Some(setting) = setting {
         explanation.description += &format!(", and {}", setting.description);
     }
-    Some(explanation)
-}
-
-/// Explains a stream of mostly acknowledged messages. `holders` are the groups that hold back its retention.
-fn explain_history(
-    behind: &[NodeBacklog],
-    retention: RetentionKind,
-    holders: &[RetentionHolder],
-) -> Explanation {
-    // Only retention sees a seek, for example.
-    if let Some(RetentionHolder { consumer_group, oldest_id, unmanaged, .. }) = holders.first() {
-        let next_step = if *unmanaged {
-            next_step(&Cause { group: consumer_group.clone(), holder: Holder::Unmanaged })
-        } else {
-            NextStep::new("See why the group does not advance", Action::ShowLag)
-        };
-        return Explanation {
-            holder: MemoryHolder::Backlog,
-            group: Some(consumer_group.clone()),
-            key: None,
-            description: format!("group {consumer_group:?} holds back retention at message {oldest_id}"),
-            next_step,
-        };
-    }
-    // Default retention leaves little but the backlogs.
-    let known = explain_setting(retention).or_else(|| behind.first().map(explain_backlog));
-    known.unwrap_or_else(|| Explanation {
-        holder: MemoryHolder::Nothing,
-        group: None,
-        key: None,
-        description: "nothing is known to hold them back".to_owned(),
-        next_step: NextStep::new("If the stream does not shrink, check its retention", Action::SetRetention),
-    })
+    explanation
 }
 
 fn explain_backlog(NodeBacklog { cause, count, key }: &NodeBacklog) -> Explanation {
@@ -254,8 +220,7 @@ mod tests {
         };
         let mut behind = vec![group("slow", lag), group("fast", lag / 2)];
         behind.retain(|backlog| backlog.count > 0);
-        explain_backlogs(&behind, 1_000, retention)
-            .unwrap_or_else(|| explain_history(&behind, retention, &[]))
+        explain_shards(&behind, 1_000, retention)
     }
 
     #[test]

@@ -14,7 +14,7 @@ use rsc_store::{
 use super::Reading;
 use crate::stream::samples::MAX_CONCURRENT_READS;
 
-/// What only the lag sampler knows, because it compares samples and reads the consumers' reports.
+/// The facts that only the lag sampler has, because it compares samples and reads the consumers' reports.
 pub(crate) trait LagSamples: Send + Sync {
     /// Returns the unread messages of all groups on all nodes.
     fn total_unread(&self) -> u64;
@@ -49,7 +49,7 @@ pub(super) struct KnownStream {
     pub(super) shard_count: u32,
 }
 
-/// What one stream keeps on one node. `shards` and `dead_letters` are empty unless the node was measured.
+/// One stream's keys on one node. `shards` and `dead_letters` are empty unless the node was measured.
 #[derive(Default)]
 pub(super) struct Footprint {
     /// The shards that producers route to.

@@ -108,33 +108,34 @@ pub fn marked_shards_problem(prefix: &str, shards: ShardSet) -> Problem {
         .with_next_step("Ask a running coordinator which group would fill Redis", Action::ShowHealth)
 }
 
-pub(super) fn full_shards_problem(prefix: &str, shards: ShardSet, cause: &Cause) -> Problem {
-    let detail = format!(
-        "Stream {prefix:?} refuses new messages for {}, because {} would otherwise fill Redis.",
-        shards.describe(),
-        describe_cause(cause)
-    );
-    Problem { detail, next_step: Some(next_step(cause)), ..marked_shards_problem(prefix, shards) }
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Fullness {
+    Full,
+    NearlyFull,
 }
 
-/// The kind is not `SHARD_FULL`, because alert rules page for that whatever its severity.
-pub(super) fn nearly_full_shards_problem(prefix: &str, shards: ShardSet, cause: &Cause) -> Problem {
-    let title = format!("Publishing may soon fail: {} nearly full", shards.describe_with_verb());
-    let detail = format!(
-        "Stream {prefix:?} will refuse new messages for {} if Redis fills up further, because of {}.",
-        shards.describe(),
-        describe_cause(cause)
-    );
-    let problem = Problem::new(ProblemKind::RedisMemory, Severity::Warning, shards, title, detail);
+pub(super) fn shards_problem(prefix: &str, shards: ShardSet, fullness: Fullness, cause: &Cause) -> Problem {
+    let holder = match cause.holder {
+        Holder::Backlog | Holder::Unmanaged => "the backlog of",
+        Holder::Key => "one key's backlog in",
+        Holder::DeadLetters => "the dead letters of",
+    };
+    let reason = format!("because {holder} group {:?} would otherwise fill Redis", cause.group);
+    let names = shards.describe();
+    let problem = match fullness {
+        Fullness::Full => {
+            let detail = format!("Stream {prefix:?} refuses new messages for {names}, {reason}.");
+            Problem { detail, ..marked_shards_problem(prefix, shards) }
+        }
+        // The kind is not `SHARD_FULL`, because alert rules page for that whatever its severity.
+        Fullness::NearlyFull => {
+            let title = format!("Publishing may soon fail: {} nearly full", shards.describe_with_verb());
+            let detail =
+                format!("Stream {prefix:?} is close to refusing new messages for {names}, {reason}.");
+            Problem::new(ProblemKind::RedisMemory, Severity::Warning, shards, title, detail)
+        }
+    };
     Problem { next_step: Some(next_step(cause)), ..problem }
-}
-
-fn describe_cause(Cause { group, holder }: &Cause) -> String {
-    match holder {
-        Holder::Backlog | Holder::Unmanaged => format!("the backlog of group {group:?}"),
-        Holder::Key => format!("one key's backlog in group {group:?}"),
-        Holder::DeadLetters => format!("the dead letters of group {group:?}"),
-    }
 }
 
 pub(super) fn next_step(cause: &Cause) -> NextStep {

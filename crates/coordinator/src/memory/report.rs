@@ -13,13 +13,10 @@ use tokio::time::Instant;
 
 use super::Reading;
 use super::decision::{Cause, Decision, outgrowing_bytes, shortage};
-use super::largest_streams::{largest_streams, other_bytes, usages};
+use super::largest_streams::{largest_streams, other_bytes};
 use super::measurement::Measurement;
-use super::problems::{
-    eviction_problem, full_shards_problem, nearly_full_shards_problem, no_limit_problem, shortage_problem,
-};
+use super::problems::{Fullness, eviction_problem, no_limit_problem, shards_problem, shortage_problem};
 use super::thresholds::percent_of_limit;
-use crate::data::DataOperations;
 
 /// A full node or shard accepts a few messages whenever some memory is freed. It counts as full for this
 /// long after a rejection, so that the error does not come and go.
@@ -78,9 +75,9 @@ impl Report {
     }
 
     /// Builds the report that follows this one. `decisions` are by stream prefix.
-    pub(super) async fn next(
+    pub(super) fn next(
         &self,
-        data: &DataOperations,
+        registry: &Registry,
         nodes: Reading,
         measured: &Measurement,
         decisions: &BTreeMap<String, Decision>,
@@ -110,10 +107,9 @@ impl Report {
             let Some(condition) = shortage(memory, rejected_at.contains_key(node)).or(predicted) else {
                 continue;
             };
-            let usages = usages(&footprints);
             let problem =
-                shortage_problem(node, memory, condition, other_bytes(memory, &usages), outgrowing_bytes);
-            let largest_streams = largest_streams(data, memory, usages).await;
+                shortage_problem(node, memory, condition, other_bytes(memory, &footprints), outgrowing_bytes);
+            let largest_streams = largest_streams(memory, &footprints);
             let problem = MemoryProblem { node: node.clone(), condition, problem, largest_streams };
             let with_shards = footprints.iter().filter(|(_, footprint)| !footprint.routed.is_empty());
             // The only master has every stream, also those that have not been loaded.
@@ -123,7 +119,7 @@ impl Report {
         }
         node_findings.sort_by_key(|finding| finding.problem.condition);
 
-        let stream_findings = stream_findings(&data.catalog.registry, &marks, decisions);
+        let stream_findings = stream_findings(registry, &marks, decisions);
         let report = Report { nodes, node_findings, stream_findings, rejected_at, marks };
         report.log_node_changes(self);
         report.log_stream_changes(self);
@@ -224,31 +220,24 @@ fn stream_findings(
     marks: &BTreeMap<(String, u32), Mark>,
     decisions: &BTreeMap<String, Decision>,
 ) -> BTreeMap<String, Vec<StreamFinding>> {
-    let mut full: BTreeMap<(&String, &Cause), ShardSet> = BTreeMap::new();
+    let mut by_cause: BTreeMap<(&String, Fullness, &Cause), ShardSet> = BTreeMap::new();
     for ((prefix, shard), mark) in marks {
-        full.entry((prefix, &mark.cause)).or_default().insert(*shard);
+        by_cause.entry((prefix, Fullness::Full, &mark.cause)).or_default().insert(*shard);
     }
-    let mut nearly_full: BTreeMap<(&String, &Cause), ShardSet> = BTreeMap::new();
     for (prefix, decision) in decisions {
         for (shard, overflow) in &decision.nearly_full {
             if !marks.contains_key(&(prefix.clone(), *shard)) {
-                nearly_full.entry((prefix, &overflow.cause)).or_default().insert(*shard);
+                by_cause.entry((prefix, Fullness::NearlyFull, &overflow.cause)).or_default().insert(*shard);
             }
         }
     }
-
     let mut findings: BTreeMap<String, Vec<StreamFinding>> = BTreeMap::new();
-    let mut add = |prefix: &String, cause: &Cause, problem| {
-        let is_group_loaded =
-            GroupKey::new(prefix, &cause.group).is_ok_and(|group| registry.is_known_to_exist(&group));
+    for ((prefix, fullness, cause), shards) in by_cause {
+        let problem = shards_problem(prefix, shards, fullness, cause);
+        let group = GroupKey::new(prefix, &cause.group);
+        let is_group_loaded = group.is_ok_and(|group| registry.is_known_to_exist(&group));
         let finding = StreamFinding { cause: cause.clone(), problem, is_group_loaded };
         findings.entry(prefix.clone()).or_default().push(finding);
-    };
-    for ((prefix, cause), shards) in full {
-        add(prefix, cause, full_shards_problem(prefix, shards, cause));
-    }
-    for ((prefix, cause), shards) in nearly_full {
-        add(prefix, cause, nearly_full_shards_problem(prefix, shards, cause));
     }
     findings
 }

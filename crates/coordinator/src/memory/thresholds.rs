@@ -18,7 +18,7 @@ const EVICTING_ROOM_PERCENT: u64 = 75;
 // The commands print this figure.
 const _: () = assert!(TRIM_PERCENT == DEFAULT_RETENTION_MEMORY_PERCENT);
 
-/// What a node's memory use calls for. Each level includes those before it.
+/// The action that a node's memory use calls for. Each level includes those before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Level {
     Normal,

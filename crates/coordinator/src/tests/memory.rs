@@ -96,9 +96,8 @@ fn one_poll_serves_the_report_and_default_retention() {
         let server = RedisServer::start();
         let store = FaultyStore::new(server.store());
         let coordinator = start(long_lease("a"), &store);
-        create_loaded(&coordinator, &orders(), 1).await;
+        create(&coordinator, &orders(), 1).await;
         let (mut poll, mut check) = new_jobs(&coordinator);
-        check.run_once().await;
         let calls = store.all_calls();
         poll.run_once().await;
         check.run_once().await;

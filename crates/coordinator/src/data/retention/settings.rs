@@ -41,22 +41,6 @@ impl DataOperations {
         self.held.overdue()
     }
 
-    /// Returns the groups that keep a stream from freeing memory, and that no lag sample shows.
-    ///
-    /// Default retention would give up any acknowledged message, so a holder need not be overdue.
-    pub(crate) async fn memory_holders(&self, prefix: &str) -> Vec<RetentionHolder> {
-        let stream = Stream::load(&self.catalog, prefix).await.ok();
-        let Some(stream) = stream.filter(|stream| stream.settings.is_default_retention) else {
-            return self.held.of(prefix);
-        };
-        let mut holders = find_holders(&self.storage, prefix, stream).await.unwrap_or_default();
-        holders.retain(|holder| {
-            holder.unmanaged
-                || matches!(holder.reason, RetentionHoldReason::Seeking | RetentionHoldReason::GroupMissing)
-        });
-        holders
-    }
-
     /// Changes a stream's retention. Also returns the previous setting.
     ///
     /// # Errors
@@ -162,12 +146,6 @@ async fn count_trimmable(
 fn holders_of(stream: &Stream, trims: &[(ShardTrim, Trim)]) -> Vec<RetentionHolder> {
     let holders = trims.iter().filter_map(|(call, trim)| Some((call.scope.shard, trim.holder.clone()?)));
     summarize_holders(stream, holders.collect())
-}
-
-/// Returns the groups that would hold back retention without any window.
-async fn find_holders(storage: &Storage, prefix: &str, stream: Stream) -> Result<Vec<RetentionHolder>> {
-    let stream = stream.with_absent_groups(storage, prefix).await?;
-    Ok(holders_of(&stream, &count_trimmable(storage, prefix, &stream, 0).await?))
 }
 
 /// Reports what a window would trim now.
