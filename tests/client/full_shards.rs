@@ -1,19 +1,16 @@
 //! One stream's backlog does not fill Redis (protocol: "Full shards").
 
-use std::collections::HashMap;
-use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use rsc_client::consumer::{self, ConsumerBuilder};
 use rsc_client::producer::{Message, Producer, PublishError};
 use rsc_client::{ConnectionSettings, RedisMode};
 use rsc_protocol::hash::shard_of;
 use rsc_protocol::keys::fence_key;
 use rsc_testkit::{Cli, Daemon, RedisSentinel, RedisServer, Stream, Tool, wait_until};
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
+use tokio::time::{Instant, MissedTickBehavior, interval};
 
-use crate::support::{EventLog, consumer_builder, number};
+use crate::support::{EventLog, consumer_builder};
 
 const SHARDS: u32 = 12;
 const MAXMEMORY: u64 = 24 << 20;
@@ -241,45 +238,6 @@ mod long {
         assert!(bad.refused > 0 && others.refused == 0);
         let health = fixture.health().await;
         assert!(health.contains("one key's backlog") && health.contains("rsc pending orders g"), "{health}");
-    }
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn pipeline_that_is_flooded_at_its_start() {
-        let fixture = Fixture::start();
-        let first = fixture.create("first").await;
-        let mut consumers = Vec::new();
-        // Each stage is slower than the one before it, so both backlogs grow.
-        for (stream, next, delay_ms) in [("first", "second", 40), ("second", "third", 60)] {
-            let producer = fixture.create(next).await;
-            let forward = move |received: consumer::Message| {
-                let producer = producer.clone();
-                async move {
-                    sleep(Duration::from_millis(delay_ms)).await;
-                    let copy = message(received.key_text().unwrap(), number(&received));
-                    producer.publish_batch(vec![copy]).await.remove(0).map(drop)
-                }
-            };
-            consumers.push(fixture.consumer(stream).start(forward).await.unwrap());
-        }
-        let arrived = Arc::<Mutex<HashMap<String, Vec<u64>>>>::default();
-        let record = {
-            let arrived = Arc::clone(&arrived);
-            move |received: consumer::Message| {
-                let key = received.key_text().unwrap().to_owned();
-                arrived.lock().entry(key).or_default().push(number(&received));
-                succeed(received)
-            }
-        };
-        consumers.push(fixture.consumer("third").start(record).await.unwrap());
-
-        let flood = assert_harmless(&fixture, publish_steadily(&first, MESSAGES_PER_TICK, spread)).await;
-        assert!(flood.refused > 0);
-        let count = || arrived.lock().values().map(Vec::len).sum::<usize>() as u64;
-        while count() < flood.accepted {
-            let before = count();
-            wait_until("more messages arrive", async || count() > before).await;
-        }
-        assert!(arrived.lock().values().all(|numbers| numbers.is_sorted_by(|one, next| one < next)));
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -27,7 +27,6 @@
 //! | `query` | [Queries], [StreamReader], [Routing] | Reads that bypass the actors |
 //! | `health` | [Health] | The state of the store |
 //! | `stream` | | The groups, keys and mutex of a stream |
-//! | `memory::thresholds` | | The percentages of `maxmemory`, which retention also uses |
 //! | `metrics` | | The metrics of this crate |
 
 mod admin;

@@ -89,10 +89,12 @@ fn commands_depend_neither_on_each_other_nor_on_the_server() {
 }
 
 #[test]
-fn only_one_module_derives_problems() {
+fn only_the_problems_modules_derive_problems() {
+    let modules =
+        ["crates/coordinator/src/monitoring/problems/", "crates/coordinator/src/memory/problems.rs"];
     for file in files(&[".rs"]) {
         let path = file.strip_prefix(root()).unwrap().to_str().unwrap();
-        if !path.starts_with("crates/coordinator/src/monitoring/problems/") && !path.contains("tests") {
+        if !modules.iter().any(|module| path.starts_with(module)) && !path.contains("tests") {
             let text = read(&file);
             let production = text.split("#[cfg(test)]\nmod tests").next().unwrap();
             assert!(!production.contains(" Problem::new("), "{path} derives a problem");

@@ -12,7 +12,7 @@ use rsc_store::{MemoryUsage, NodeMemory};
 use super::decision::{Cause, Holder};
 use super::measurement::{Footprint, GroupBacklog, RetentionKind, Size};
 use super::problems::next_step;
-use super::thresholds::{is_worth_discarding, percent};
+use super::thresholds::percent;
 
 /// The streams that are listed for one node.
 const MAX_STREAMS: usize = 5;
@@ -73,7 +73,7 @@ pub(super) fn largest_streams(
     let mut streams = Vec::new();
     for (prefix, footprint) in footprints {
         let size = shards_size(footprint);
-        let behind = node_backlogs(footprint, is_worth_discarding(memory, size.bytes));
+        let behind = node_backlogs(footprint);
         streams.push(explain_shards(&behind, size.length, footprint.retention).of_stream(prefix, size));
         for (group, size) in &footprint.dead_letters {
             streams.push(explain_dead_letters(group).of_stream(prefix, *size));
@@ -105,8 +105,8 @@ fn sum(sizes: impl Iterator<Item = Size>) -> Size {
     })
 }
 
-/// Returns the groups that are behind, largest backlog first. Blaming a key suggests discarding its messages.
-fn node_backlogs(footprint: &Footprint, may_blame_key: bool) -> Vec<NodeBacklog> {
+/// Returns the groups that are behind, largest backlog first.
+fn node_backlogs(footprint: &Footprint) -> Vec<NodeBacklog> {
     let mut by_group: BTreeMap<&String, Vec<&GroupBacklog>> = BTreeMap::new();
     for (group, backlog) in footprint.shards.values().flat_map(|usage| &usage.backlogs) {
         by_group.entry(group).or_default().push(backlog);
@@ -120,7 +120,7 @@ fn node_backlogs(footprint: &Footprint, may_blame_key: bool) -> Vec<NodeBacklog>
             let sum = by_key.entry(key).or_default();
             *sum = sum.saturating_add(*waiting);
         }
-        let largest = by_key.into_iter().find(|(_, waiting)| may_blame_key && *waiting > count / 2);
+        let largest = by_key.into_iter().find(|(_, waiting)| *waiting > count / 2);
         let key = largest.map(|(key, _)| key.clone());
         let holder = Holder::of_backlog(backlogs.iter().any(|backlog| backlog.is_managed), key.is_some());
         behind.push(NodeBacklog { cause: Cause { group: group.clone(), holder }, count, key });

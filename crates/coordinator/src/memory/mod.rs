@@ -19,7 +19,7 @@ pub(crate) mod measurement;
 pub(crate) mod poll;
 pub(crate) mod problems;
 mod report;
-pub(crate) mod thresholds;
+mod thresholds;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

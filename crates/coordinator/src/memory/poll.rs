@@ -16,9 +16,9 @@ use tokio::time::Instant;
 
 use super::Reading;
 use super::problems::{eviction_problem, no_limit_problem};
-use super::thresholds::is_short;
+use super::thresholds::{TRIM_TARGET_PERCENT, is_short};
 use crate::data::DataOperations;
-use crate::data::retention::pressure::{Pressure, TrimOutcome};
+use crate::data::retention::pressure::{Pressure, TrimOutcome, TrimRule};
 
 /// At 1% of `maxmemory` a second, a node is full 30 s after default retention starts to shrink.
 const MIN_DELAY: Duration = Duration::from_secs(1);
@@ -75,7 +75,8 @@ impl Job for MemoryPoll {
             .unwrap_or_default();
         self.data.headroom.forget_nodes_with_room(&nodes);
         self.reading.send_replace(nodes.clone());
-        self.last_trim = self.pressure.trim(&self.data, &nodes).await;
+        let rule = TrimRule { is_short, target_percent: TRIM_TARGET_PERCENT };
+        self.last_trim = self.pressure.trim(&self.data, &nodes, rule).await;
         self.trim_finished.notify_one();
         if !is_about_equal(&self.baseline, &nodes) {
             self.baseline = nodes;

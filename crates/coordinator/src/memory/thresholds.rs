@@ -5,7 +5,7 @@ use rsc_store::{MemoryUsage, NodeMemory};
 
 const TRIM_PERCENT: u64 = 70;
 /// Trimming goes this far, so that a busy node is not measured again every second.
-pub(crate) const TRIM_TARGET_PERCENT: u64 = 66;
+pub(super) const TRIM_TARGET_PERCENT: u64 = 66;
 const WARN_PERCENT: u64 = 75;
 /// The rest is for the other streams, and for the pending entries of a backlog whose handlers fail.
 pub(super) const REFUSE_PERCENT: u64 = 80;
@@ -48,7 +48,7 @@ impl Level {
 }
 
 /// Returns whether default retention gives up messages on a node.
-pub(crate) fn is_short(memory: &NodeMemory) -> bool {
+pub(super) fn is_short(memory: &NodeMemory) -> bool {
     Level::of(memory) >= Level::Trim
 }
 
@@ -71,12 +71,6 @@ fn room_without(memory: &NodeMemory, margin_percent: u64) -> Option<u64> {
         max_bytes.saturating_sub(used_bytes)
     };
     Some(room.saturating_sub(one_percent * margin_percent).max(one_percent * MIN_ROOM_PERCENT))
-}
-
-/// Returns whether losing messages of a stream of `stream_bytes` could give a full node enough room again.
-pub(super) fn is_worth_discarding(memory: &NodeMemory, stream_bytes: Option<u64>) -> bool {
-    let MemoryUsage::Limited { max_bytes, .. } = memory.usage else { return true };
-    stream_bytes.is_none_or(|bytes| percent(bytes, max_bytes) >= 100 - FILLING_PERCENT)
 }
 
 /// Returns the share of its `maxmemory` that a node uses, if it has one and says so.

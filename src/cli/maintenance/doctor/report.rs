@@ -61,6 +61,7 @@ const IDS: [&str; 52] = [
     "shards",
     "shard.rights",
     "shard.missing",
+    "shard.full",
     "shard.unread",
     "retention",
 ];

@@ -2,8 +2,8 @@
 //!
 //! This runs beside the retention pass, which visits the streams in turn and can take minutes.
 //!
-//! One instance trims between the [thresholds](crate::memory::thresholds). Every rule of retention applies
-//! except the window, and a window that an operator has set is never shortened.
+//! One instance trims as far as the caller's [`TrimRule`] says. Every rule of retention applies except
+//! the window, and a window that an operator has set is never shortened.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,7 +23,6 @@ use super::trim_pass::Trimmed;
 use crate::data::DataOperations;
 use crate::data::stream::{MAX_IN_FLIGHT, failed};
 use crate::data::worker::report;
-use crate::memory::thresholds::{TRIM_TARGET_PERCENT, is_short};
 
 /// A full node that hides its figures loses one in this many bytes of its candidates.
 const HIDDEN_DIVISOR: u64 = 4;
@@ -32,6 +31,14 @@ const MAX_CANDIDATES: usize = 512;
 /// The name of the mutex that lets one instance free memory at a time. No URL can address a stream
 /// of this name.
 const MUTEX_NAME: &str = ".";
+
+/// When a node gives up messages, and how many.
+#[derive(Clone, Copy)]
+pub(crate) struct TrimRule {
+    pub(crate) is_short: fn(&NodeMemory) -> bool,
+    /// The share of `maxmemory` that a node uses afterwards.
+    pub(crate) target_percent: u64,
+}
 
 /// The result of an attempt to free memory.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -57,12 +64,13 @@ impl Pressure {
         &mut self,
         data: &DataOperations,
         nodes: &BTreeMap<String, NodeMemory>,
+        rule: TrimRule,
     ) -> TrimOutcome {
-        if !nodes.values().any(is_short) {
+        if !nodes.values().any(rule.is_short) {
             *self = Pressure::default();
             return TrimOutcome::NothingToTrim;
         }
-        let outcome = self.try_trim(data, nodes).await.unwrap_or_else(|error| {
+        let outcome = self.try_trim(data, nodes, rule).await.unwrap_or_else(|error| {
             report("*", "trim", Err(error));
             TrimOutcome::Failed
         });
@@ -77,12 +85,14 @@ impl Pressure {
         &mut self,
         data: &DataOperations,
         nodes: &BTreeMap<String, NodeMemory>,
+        rule: TrimRule,
     ) -> Result<TrimOutcome> {
         let messages = data.storage.messages()?;
         let failed = failed("measure shards", "*");
         let mut settings = data.storage.store.all_stream_settings().await.map_err(&failed)?;
         settings.retain(|_, settings| settings.is_default_retention);
-        let short_nodes = nodes.iter().filter(|(_, memory)| is_short(memory)).map(|(node, _)| node.clone());
+        let short_nodes =
+            nodes.iter().filter(|(_, memory)| (rule.is_short)(memory)).map(|(node, _)| node.clone());
         let subject = Subject { nodes: short_nodes.collect(), prefixes: settings.into_keys().collect() };
         if let Some(snapshot) = &self.before_attempt
             && snapshot.is_current(messages, &subject).await
@@ -90,7 +100,7 @@ impl Pressure {
             return Ok(TrimOutcome::NothingToTrim);
         }
 
-        let by_node = shards_on_short_nodes(data, nodes, &subject.prefixes).await?;
+        let by_node = shards_on_short_nodes(data, nodes, &subject).await?;
         if self.found_nothing {
             let mut shards: BTreeMap<String, ShardSet> = BTreeMap::new();
             for size in by_node.values().flatten() {
@@ -106,24 +116,25 @@ impl Pressure {
             return Ok(TrimOutcome::NothingToTrim);
         }
         let Some(_guard) = data.runtime.shutdown.try_guard() else { return Ok(TrimOutcome::NothingToTrim) };
-        data.locks.locked(MUTEX_NAME, |_| free_nodes(data, candidates)).await
+        data.locks.locked(MUTEX_NAME, |_| free_nodes(data, candidates, rule)).await
     }
 }
 
-/// Returns the shards of the streams `prefixes` on each node that is short of memory.
+/// Returns the shards of the `subject`'s streams on each node that is short of memory.
 async fn shards_on_short_nodes(
     data: &DataOperations,
     nodes: &BTreeMap<String, NodeMemory>,
-    prefixes: &[String],
+    subject: &Subject,
 ) -> Result<BTreeMap<String, Vec<ShardSize>>> {
     let messages = data.storage.messages()?;
     let failed = failed("measure shards", "*");
     let reachable: BTreeSet<String> = nodes.keys().cloned().collect();
-    let sizes = messages.shard_sizes(prefixes, &reachable, data.storage.settings.max_shard_count).await;
+    let sizes =
+        messages.shard_sizes(&subject.prefixes, &reachable, data.storage.settings.max_shard_count).await;
     let mut by_node: BTreeMap<String, Vec<ShardSize>> = BTreeMap::new();
     for size in sizes.map_err(&failed)? {
         if let Some(node) = messages.node_of(&shard_key(&size.prefix, size.shard))
-            && nodes.get(&node).is_some_and(is_short)
+            && subject.nodes.contains(&node)
         {
             by_node.entry(node).or_default().push(size);
         }
@@ -154,21 +165,25 @@ async fn find_candidates(
     found.take(MAX_CANDIDATES).collect().await
 }
 
-async fn free_nodes(data: &DataOperations, by_node: BTreeMap<String, Vec<Candidate>>) -> Result<TrimOutcome> {
+async fn free_nodes(
+    data: &DataOperations,
+    by_node: BTreeMap<String, Vec<Candidate>>,
+    rule: TrimRule,
+) -> Result<TrimOutcome> {
     let failed = failed("free memory", "*");
     // Another instance may have freed the memory while this one waited for the mutex.
     let nodes = data.storage.messages()?.memory_by_node().await.map_err(&failed)?;
     let index = data.catalog.index.read(Duration::ZERO).await.map_err(&failed)?;
     let mut outcome = TrimOutcome::NothingToTrim;
     for (node, candidates) in by_node {
-        let needed_bytes = match nodes.get(&node).filter(|memory| is_short(memory)).map(|memory| memory.usage)
-        {
-            None => continue,
-            Some(MemoryUsage::Limited { used_bytes, max_bytes }) => {
-                used_bytes.saturating_sub(max_bytes / 100 * TRIM_TARGET_PERCENT)
-            }
-            Some(_) => candidates.iter().map(Candidate::bytes).sum::<u64>().div_ceil(HIDDEN_DIVISOR),
-        };
+        let needed_bytes =
+            match nodes.get(&node).filter(|memory| (rule.is_short)(memory)).map(|memory| memory.usage) {
+                None => continue,
+                Some(MemoryUsage::Limited { used_bytes, max_bytes }) => {
+                    used_bytes.saturating_sub(max_bytes / 100 * rule.target_percent)
+                }
+                Some(_) => candidates.iter().map(Candidate::bytes).sum::<u64>().div_ceil(HIDDEN_DIVISOR),
+            };
         tracing::debug!(node, needed_bytes, "trimming acknowledged messages to free memory");
         if free(data, &index, candidates, needed_bytes).await == TrimOutcome::Trimmed {
             outcome = TrimOutcome::Trimmed;
