@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use crate::config::one_line;
 
 /// The stable finding IDs in check order, excluding `invariant.*`. Documented in docs/reference/doctor.md.
-const IDS: [&str; 52] = [
+const IDS: [&str; 53] = [
     "connection",
     "nodes",
     "sentinels",
