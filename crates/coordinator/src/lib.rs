@@ -19,7 +19,8 @@
 //! | --- | --- | --- |
 //! | `coordinator` | [Coordinator] | Startup, periodic jobs, heartbeats and shutdown |
 //! | `groups` | [GroupAdmin] | Creating, controlling and deleting groups |
-//! | `monitoring` | [Sampler] | Sampling lag and memory use, and deriving problems |
+//! | `monitoring` | [Sampler] | Sampling lag, and deriving problems |
+//! | `memory` | [Memory] | Warning of a Redis that fills up, and marking full shards |
 //! | `data` | [DataOperations] | Retention, stream deletion, dead letters and shard repair |
 //! | `resize` | [Resizes] | Changing a stream's shard count |
 //! | `admin` | | Validating and running admin requests |
@@ -33,6 +34,7 @@ mod coordinator;
 mod data;
 mod groups;
 mod health;
+mod memory;
 mod metrics;
 mod monitoring;
 mod query;
@@ -50,6 +52,7 @@ pub use groups::GroupAdmin;
 pub use groups::controls::ControlRequest;
 pub use health::Health;
 pub use health::access::AccessProblem;
+pub use memory::Memory;
 pub use monitoring::diagnostics;
 pub use monitoring::lag::sampler::Sampler;
 pub use query::Queries;
