@@ -263,7 +263,8 @@ export class OverviewPage {
   showVerdict() {
     const groups = this.groups ?? [];
     // A problem of Redis is named once, and not counted for each group.
-    const severityOf = ({ problems = [] }) => problems.find(({ kind }) => kind !== "REDIS_MEMORY")?.severity;
+    const isOfGroup = ({ kind, shards }) => kind !== "REDIS_MEMORY" || shards?.length > 0;
+    const severityOf = ({ problems = [] }) => problems.find(isOfGroup)?.severity;
     const having = (severity) => groups.filter((group) => severityOf(group) === severity);
     const isUnsampled = ({ healthy, flow }) => healthy && !flow.total && !flow.stale;
     // The most severe finding comes first and decides the colour.

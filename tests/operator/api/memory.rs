@@ -164,7 +164,7 @@ async fn missing_limit_is_a_warning_unless_it_is_hidden() {
     wait_until("health has the warning", health_warns).await;
     assert_eq!(daemon.api().get(HEALTH).await.parse::<Health>().status, HealthStatus::Up);
     assert_eq!(daemon.api().metric("rsc_redis_may_evict").await, 0.0);
-    assert!(!cli.run(&["describe", "orders", "g"]).await.stdout.contains(WARNING));
+    assert!(!cli.run(&["describe", "orders", "g"]).await.expect_success().stdout.contains(WARNING));
 
     redis.exec(&["ACL", "SETUSER", "default", "-info"]);
     assert!(!cli.run(&["create", "clicks", "g"]).await.expect_success().stderr.contains(WARNING));

@@ -122,7 +122,9 @@ impl Job for MemoryCheck {
         let streams = known_streams(&self.catalog.registry);
         let due_fences = self.due_fences(&streams);
         let polled = self.polled.borrow().clone();
-        let has_enough_memory = !polled.values().any(is_short) && self.due_nodes(&polled).is_empty();
+        // The last check can be newer than the poll.
+        let is_any_short = polled.values().chain(self.memory.report().nodes.values()).any(is_short);
+        let has_enough_memory = !is_any_short && self.due_nodes(&polled).is_empty();
         if has_enough_memory && due_fences.values().all(ShardSet::is_empty) {
             return self.report(polled, &Measurement::default(), &BTreeMap::new());
         }

@@ -66,11 +66,11 @@ pub(super) fn decide(nodes: &Reading, footprints: &Footprints) -> Decision {
     let mut unmeasured = ShardSet::new();
     for (node, footprint) in footprints {
         let Some(memory) = nodes.get(node) else { continue };
-        for shard in footprint.routed.iter().filter(|shard| !full.contains_key(shard)) {
-            let has_size = footprint.shards.get(&shard).is_some_and(|usage| usage.size.bytes.is_some());
-            if memory.usage == MemoryUsage::Hidden || (room_bytes(memory).is_some() && !has_size) {
-                unmeasured.insert(shard);
-            }
+        // Each shard's result depends on the stream's whole backlog.
+        let has_size = |shard| footprint.shards.get(&shard).is_some_and(|usage| usage.size.bytes.is_some());
+        let is_incomplete = room_bytes(memory).is_some() && !footprint.routed.iter().all(has_size);
+        if memory.usage == MemoryUsage::Hidden || is_incomplete {
+            unmeasured.extend(footprint.routed.iter().filter(|shard| !full.contains_key(shard)));
         }
     }
     Decision { full, nearly_full, unmeasured }
@@ -259,16 +259,16 @@ mod tests {
         use Outcome::{Accepts, Refuses, Warns};
         for (case, memory, footprint, expected) in [
             ("a new group makes the history a backlog", node(70), stream(12).backlog(68.0, 12), Accepts),
-            ("it grows", node(74), stream(12).backlog(72.0, 12), Accepts),
+            ("it grows by 4%", node(74), stream(12).backlog(72.0, 12), Accepts),
             ("it grows by 5%", node(75), stream(12).backlog(73.0, 12), Warns(12)),
             ("it grows by 9%", node(79), stream(12).backlog(77.0, 12), Warns(12)),
             ("it grows by 10%", node(80), stream(12).backlog(78.0, 12), Refuses(12)),
             ("a backlog that would fit at 80%", node(75), stream(12).backlog(19.0, 12), Accepts),
             ("one that would not", node(75), stream(12).backlog(21.0, 12), Warns(12)),
             ("a backlog grows beside 70% of other data", node(83), stream(12).backlog(13.0, 12), Warns(12)),
-            ("it exceeds the free memory", node(86), stream(12).backlog(16.0, 12), Refuses(12)),
+            ("it outgrows the free memory", node(86), stream(12).backlog(16.0, 12), Refuses(12)),
             ("a failing key holds little", node(87), stream(12).backlog(1.5, 1), Accepts),
-            ("it exceeds the free memory", node(87), stream(12).backlog(14.0, 1), Refuses(1)),
+            ("the key outgrows the free memory", node(87), stream(12).backlog(14.0, 1), Refuses(1)),
             ("a small backlog after a resize from 12 shards", node(85), stream(48).backlog(5.0, 12), Accepts),
             ("64 shards of 300 kB messages keep up", node(85), stream(64).backlog(4.8, 16), Accepts),
             ("history is no backlog", node(89), stream(1).with_shard(0, shard(80.0, 1.0)), Accepts),
@@ -278,7 +278,7 @@ mod tests {
             ("they exceed the room", node(85), stream(12).dead_letters(16.0), Refuses(12)),
             ("they do with a backlog", node(85), stream(12).dead_letters(8.0).backlog(8.0, 1), Refuses(1)),
             ("a backlog beside a full cache", evicting_node(100), stream(12).backlog(60.0, 12), Accepts),
-            ("it grows", evicting_node(100), stream(12).backlog(72.0, 12), Warns(12)),
+            ("it nears the cache's room", evicting_node(100), stream(12).backlog(72.0, 12), Warns(12)),
             ("a key has over a sixteenth", evicting_node(100), stream(12).backlog(6.5, 1), Refuses(1)),
         ] {
             let Decision { full, nearly_full, unmeasured } = decide_on(memory, footprint);
@@ -289,6 +289,15 @@ mod tests {
             };
             assert_eq!((outcome, unmeasured), (expected, ShardSet::new()), "{case}");
         }
+    }
+
+    #[test]
+    fn a_shard_without_a_size_leaves_its_siblings_undecided() {
+        let mut without_size = shard(0.0, 0.0);
+        without_size.size.bytes = None;
+        let decision = decide_on(node(85), stream(2).backlog(10.0, 1).with_shard(1, without_size));
+        assert!(decision.full.is_empty());
+        assert_eq!(decision.unmeasured, ShardSet::from(0..2));
     }
 
     #[test]

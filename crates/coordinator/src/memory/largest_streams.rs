@@ -12,7 +12,7 @@ use rsc_store::{MemoryUsage, NodeMemory};
 use super::decision::{Cause, Holder};
 use super::measurement::{Footprint, GroupBacklog, RetentionKind, Size};
 use super::problems::next_step;
-use super::thresholds::percent;
+use super::thresholds::{percent, would_relieve};
 
 /// The streams that are listed for one node.
 const MAX_STREAMS: usize = 5;
@@ -73,7 +73,9 @@ pub(super) fn largest_streams(
     let mut streams = Vec::new();
     for (prefix, footprint) in footprints {
         let size = shards_size(footprint);
-        let behind = node_backlogs(footprint);
+        // The advice for a key is to discard its messages, which must be worth the loss.
+        let may_name_key = size.bytes.is_none_or(|bytes| would_relieve(memory, bytes));
+        let behind = node_backlogs(footprint, may_name_key);
         streams.push(explain_shards(&behind, size.length, footprint.retention).of_stream(prefix, size));
         for (group, size) in &footprint.dead_letters {
             streams.push(explain_dead_letters(group).of_stream(prefix, *size));
@@ -106,7 +108,7 @@ fn sum(sizes: impl Iterator<Item = Size>) -> Size {
 }
 
 /// Returns the groups that are behind, largest backlog first.
-fn node_backlogs(footprint: &Footprint) -> Vec<NodeBacklog> {
+fn node_backlogs(footprint: &Footprint, may_name_key: bool) -> Vec<NodeBacklog> {
     let mut by_group: BTreeMap<&String, Vec<&GroupBacklog>> = BTreeMap::new();
     for (group, backlog) in footprint.shards.values().flat_map(|usage| &usage.backlogs) {
         by_group.entry(group).or_default().push(backlog);
@@ -121,7 +123,7 @@ fn node_backlogs(footprint: &Footprint) -> Vec<NodeBacklog> {
             *sum = sum.saturating_add(*waiting);
         }
         let largest = by_key.into_iter().find(|(_, waiting)| *waiting > count / 2);
-        let key = largest.map(|(key, _)| key.clone());
+        let key = largest.filter(|_| may_name_key).map(|(key, _)| key.clone());
         let holder = Holder::of_backlog(backlogs.iter().any(|backlog| backlog.is_managed), key.is_some());
         behind.push(NodeBacklog { cause: Cause { group: group.clone(), holder }, count, key });
     }
@@ -210,7 +212,29 @@ fn explain_setting(retention: RetentionKind) -> Option<Explanation> {
 
 #[cfg(test)]
 mod tests {
+    use super::super::measurement::ShardUsage;
     use super::*;
+
+    #[test]
+    fn names_a_key_only_in_a_stream_that_is_worth_discarding() {
+        let usage = MemoryUsage::Limited { used_bytes: 950, max_bytes: 1_000 };
+        let memory = NodeMemory {
+            usage,
+            is_full: false,
+            rejected_commands: 0,
+            evicts_keys: false,
+            evicting_policy: None,
+        };
+        for (bytes, is_named) in [(99, false), (100, true)] {
+            let largest_key = Some((FieldText(b"acme".to_vec()), 10));
+            let backlog = GroupBacklog { unread: 0, pending: 10, largest_key, is_managed: true };
+            let backlogs = BTreeMap::from([("billing".to_owned(), backlog)]);
+            let shard = ShardUsage { size: Size { length: 10, bytes: Some(bytes) }, backlogs };
+            let footprint = Footprint { shards: BTreeMap::from([(0, shard)]), ..Footprint::default() };
+            let streams = largest_streams(&memory, &BTreeMap::from([("orders", &footprint)]));
+            assert_eq!(streams[0].key.is_some(), is_named, "{bytes} bytes");
+        }
+    }
 
     /// Explains 1,000 messages, of which `slow` has not acknowledged `lag`, and `fast` half as many.
     fn explained(lag: u64, retention: RetentionKind) -> Explanation {

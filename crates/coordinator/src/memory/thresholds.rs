@@ -3,7 +3,8 @@
 use rsc_protocol::streams::DEFAULT_RETENTION_MEMORY_PERCENT;
 use rsc_store::{MemoryUsage, NodeMemory};
 
-const TRIM_PERCENT: u64 = 70;
+/// The commands print this figure, which is 70.
+const TRIM_PERCENT: u64 = DEFAULT_RETENTION_MEMORY_PERCENT;
 /// Trimming goes this far, so that a busy node is not measured again every second.
 pub(super) const TRIM_TARGET_PERCENT: u64 = 66;
 const WARN_PERCENT: u64 = 75;
@@ -14,9 +15,6 @@ const FILLING_PERCENT: u64 = 90;
 const MIN_ROOM_PERCENT: u64 = 2;
 /// A node that evicts keys has little free memory at any time. A stream may use this much of it instead.
 const EVICTING_ROOM_PERCENT: u64 = 75;
-
-// The commands print this figure.
-const _: () = assert!(TRIM_PERCENT == DEFAULT_RETENTION_MEMORY_PERCENT);
 
 /// The action that a node's memory use calls for. Each level includes those before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -71,6 +69,12 @@ fn room_without(memory: &NodeMemory, margin_percent: u64) -> Option<u64> {
         max_bytes.saturating_sub(used_bytes)
     };
     Some(room.saturating_sub(one_percent * margin_percent).max(one_percent * MIN_ROOM_PERCENT))
+}
+
+/// Returns whether freeing `bytes` would end the warning about a full node.
+pub(super) fn would_relieve(memory: &NodeMemory, bytes: u64) -> bool {
+    let MemoryUsage::Limited { max_bytes, .. } = memory.usage else { return false };
+    percent(bytes, max_bytes) >= 100 - FILLING_PERCENT
 }
 
 /// Returns the share of its `maxmemory` that a node uses, if it has one and says so.

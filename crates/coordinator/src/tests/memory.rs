@@ -147,6 +147,22 @@ fn node_that_passes_a_threshold_ends_the_pause() {
 }
 
 #[test]
+fn old_poll_does_not_erase_the_warning_of_a_later_check() {
+    with_real_clock(async {
+        let (server, coordinator) = setup().await;
+        add(&server, "orders:0", 20_000);
+        let (mut poll, mut check) = new_jobs(&coordinator);
+        fill(&server, 50);
+        poll.run_once().await;
+        fill(&server, 76);
+        for _ in 0..2 {
+            check.run_once().await;
+            assert_eq!(coordinator.memory().nearly_full_shards().len(), 1);
+        }
+    });
+}
+
+#[test]
 fn backlog_that_would_not_fit_once_parked_is_reported_early() {
     with_real_clock(async {
         let (server, coordinator) = setup().await;
@@ -162,14 +178,13 @@ fn backlog_that_would_not_fit_once_parked_is_reported_early() {
 }
 
 #[test]
-fn burst_after_a_long_history_has_the_backlog_that_the_lag_shows() {
+fn burst_after_a_long_history_is_marked_without_an_earlier_sample() {
     with_real_clock(async {
         let (server, coordinator) = setup().await;
         let history =
             "for day = 1, 2000 do redis.call('XADD', KEYS[1], day * 86400000 .. '-0', 'a', 'b') end";
         server.exec(&["EVAL", history, "1", "orders:0"]);
         acknowledge_all(&server, "orders:0", "billing");
-        Sampling::new(Arc::clone(&coordinator.sampler)).run_once().await;
         let burst = "for i = 1, 20000 do redis.call('XADD', KEYS[1], '*', 'a', string.rep('x', 1000)) end";
         server.exec(&["EVAL", burst, "1", "orders:0"]);
         fill(&server, 85);
@@ -179,7 +194,23 @@ fn burst_after_a_long_history_has_the_backlog_that_the_lag_shows() {
 }
 
 #[test]
-fn backlog_is_estimated_if_the_error_of_the_redis_counters_is_unknown() {
+fn error_of_the_redis_counters_that_the_sampler_has_measured_is_no_backlog() {
+    with_real_clock(async {
+        let (server, coordinator) = setup().await;
+        add(&server, "orders:0", 20_000);
+        let _ =
+            server.try_query::<()>(&["XGROUP", "SETID", "orders:0", "billing", "$", "ENTRIESREAD", "100"]);
+        acknowledge_all(&server, "orders:0", "billing");
+        Sampling::new(Arc::clone(&coordinator.sampler)).run_once().await;
+        add(&server, "orders:0", 1_500);
+        fill(&server, 85);
+        check(&coordinator).await;
+        assert_eq!(marked(&server, "orders"), NO_SHARDS);
+    });
+}
+
+#[test]
+fn backlog_is_estimated_if_the_redis_counters_are_implausible() {
     with_real_clock(async {
         let (server, coordinator) = setup().await;
         add(&server, "orders:0", 20_000);

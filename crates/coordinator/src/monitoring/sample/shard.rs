@@ -255,7 +255,10 @@ pub(crate) fn estimate_unread(
         return group.unread;
     }
     let previous = previous.filter(|previous| previous.cursor <= group.cursor);
-    if let Some(unread) = unread_from_counters(stream, group, known_skipped(previous, stream, group)) {
+    // If the error of Redis's figure is unknown, as after a restart, it counts as none. That can refuse a
+    // stream too early, whereas too low an estimate would let a burst fill Redis for all streams.
+    let skipped = known_skipped(previous, stream, group).unwrap_or(0);
+    if let Some(unread) = unread_from_counters(stream, group, Some(skipped)) {
         return unread;
     }
     // The messages are taken to have arrived at an even rate.
