@@ -23,8 +23,8 @@ pub(crate) struct ApiError {
     /// Set if the operation may have succeeded; tells the caller how to check. Also part of
     /// `message`.
     pub(super) in_doubt_hint: Option<String>,
-    allow: Option<String>,
-    retry_after: Option<u64>,
+    allow: Option<Box<str>>,
+    retry_after: Option<u32>,
 }
 
 impl ApiError {
@@ -46,7 +46,7 @@ impl ApiError {
     pub(crate) fn method_not_allowed(allowed: &[Method]) -> Self {
         let allow = allowed.iter().map(Method::as_str).collect::<Vec<_>>().join(", ");
         let message = format!("method not allowed; this route accepts {allow}");
-        ApiError { allow: Some(allow), ..ApiError::new(ErrorCode::MethodNotAllowed, message) }
+        ApiError { allow: Some(allow.into()), ..ApiError::new(ErrorCode::MethodNotAllowed, message) }
     }
 
     pub(crate) fn unauthorized(message: impl Into<String>) -> Self {
@@ -55,6 +55,7 @@ impl ApiError {
 
     pub(crate) fn rate_limited(message: impl Into<String>, retry_after: Duration) -> Self {
         let seconds = retry_after.as_secs() + u64::from(retry_after.subsec_nanos() > 0);
+        let seconds = u32::try_from(seconds).unwrap_or(u32::MAX);
         ApiError { retry_after: Some(seconds.max(1)), ..ApiError::new(ErrorCode::RateLimitExceeded, message) }
     }
 
@@ -101,7 +102,7 @@ impl ResponseError for ApiError {
         };
         let mut response = HttpResponse::build(self.status_code());
         response.insert_header((CACHE_CONTROL, "no-store"));
-        if let Some(seconds) = self.retry_after.or(self.code.retry_after_seconds().map(u64::from)) {
+        if let Some(seconds) = self.retry_after.or(self.code.retry_after_seconds()) {
             response.insert_header((RETRY_AFTER, seconds));
         }
         if self.code == ErrorCode::Unauthorized {

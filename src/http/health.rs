@@ -151,7 +151,7 @@ async fn check(state: &AppState, streams: &Streams) -> (Health, InstanceState) {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         uptime_ms: u64::try_from(state.started.elapsed().as_millis()).unwrap_or(u64::MAX),
         store: StoreHealth {
-            kind: coordinator.health().store_kind(),
+            kind: coordinator.health().store_kind().as_str().to_owned(),
             reachable,
             write_error: coordinator.health().global_write_error(),
             out_of_memory,

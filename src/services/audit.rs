@@ -101,7 +101,7 @@ impl AuditLog {
             let mut older = recent.iter().rev().filter(|row| before.is_none_or(|before| row.id < before));
             let entries: Vec<_> = older.by_ref().take(limit).cloned().collect();
             let next = older.next().and(entries.last()).map(|row| row.id);
-            return Ok(AuditResponse { sink: AuditSink::Log, entries, next });
+            return Ok(AuditResponse { sink: AuditSink::Log.as_str().to_owned(), entries, next });
         };
         let page = trail.audit(list, before, limit).await?;
         let next = page.entries.last().filter(|_| page.more).map(|(id, _)| *id);
@@ -110,7 +110,7 @@ impl AuditLog {
             Err(_) => AuditRow { id, entry: None, unreadable: Some(text) },
         };
         Ok(AuditResponse {
-            sink: AuditSink::Redis,
+            sink: AuditSink::Redis.as_str().to_owned(),
             entries: page.entries.into_iter().map(row).collect(),
             next,
         })

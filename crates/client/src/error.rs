@@ -202,8 +202,12 @@ pub enum RequestError {
         /// The connection or timeout error.
         cause: TransportError,
     },
-    /// Another server answered. The client tries the next URL, if there is one.
-    #[error("{url} returned {status}, but the response is not from a coordinator ({reason}); check the URL")]
+    /// Another server answered, or a coordinator of an unsupported version. The client tries the next
+    /// URL, if there is one.
+    #[error(
+        "{url} returned {status}, but the response cannot be read ({reason}), so it is not from a \
+         coordinator of a supported version; check the URL and the version"
+    )]
     NotCoordinator {
         /// The URL, without credentials.
         url: String,

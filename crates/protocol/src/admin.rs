@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::controls::{Controls, Position};
 use crate::heartbeat::ShardRef;
+use crate::open_enum::open_enum;
 use crate::streams::Retention;
 use crate::time::Timestamp;
 use crate::{Epoch, MetadataVersion, ShardSet, StoreRevision};
@@ -163,20 +164,21 @@ pub struct EvictResponse {
     pub dry_run: bool,
 }
 
-/// The state of a group (protocol: "Group lifecycle").
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
-pub enum GroupState {
-    /// The group has no active members.
-    #[default]
-    Empty,
-    /// The target assignment is not yet computed for the current group epoch.
-    Assigning,
-    /// Current ownership differs from the target assignment.
-    Reconciling,
-    /// Every active member reads exactly its target assignment.
-    Stable,
+open_enum! {
+    /// The state of a group (protocol: "Group lifecycle").
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+    #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
+    pub enum GroupState {
+        /// The group has no active members.
+        #[default]
+        Empty,
+        /// The target assignment is not yet computed for the current group epoch.
+        Assigning,
+        /// Current ownership differs from the target assignment.
+        Reconciling,
+        /// Every active member reads exactly its target assignment.
+        Stable,
+    }
 }
 
 /// The state of a member (protocol: "Group lifecycle").

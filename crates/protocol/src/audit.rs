@@ -5,6 +5,7 @@ use serde_json::Value;
 
 use crate::entry_id::EntryId;
 use crate::error::ErrorCode;
+use crate::open_enum::open_enum;
 use crate::time::Timestamp;
 
 /// An attempted mutation and its outcome.
@@ -55,27 +56,25 @@ pub struct AuditEntry {
     pub body_sha256: Option<String>,
 }
 
-/// The outcome of a mutation.
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
-pub enum AuditOutcome {
-    /// The change was committed.
-    Done,
-    /// A dry run; nothing changed.
-    Planned,
-    /// The request was unauthorised or invalid; nothing changed.
-    Refused,
-    /// A server error (5xx); nothing changed.
-    Failed,
-    /// The request failed, but the change may have been committed or may still complete. `message`
-    /// explains how to check.
-    Unknown,
-    /// The process stopped or failed before responding. The change may have been committed.
-    Unanswered,
-    /// An outcome added by a newer version.
-    #[serde(other)]
-    Other,
+open_enum! {
+    /// The outcome of a mutation.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+    #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
+    pub enum AuditOutcome {
+        /// The change was committed.
+        Done,
+        /// A dry run; nothing changed.
+        Planned,
+        /// The request was unauthorised or invalid; nothing changed.
+        Refused,
+        /// A server error (5xx); nothing changed.
+        Failed,
+        /// The request failed, but the change may have been committed or may still complete. `message`
+        /// explains how to check.
+        Unknown,
+        /// The process stopped or failed before responding. The change may have been committed.
+        Unanswered,
+    }
 }
 
 /// Response of `GET /monitoring/audit`.
@@ -84,7 +83,8 @@ pub enum AuditOutcome {
 #[serde(rename_all = "camelCase")]
 pub struct AuditResponse {
     /// Where the entries were read from.
-    pub sink: AuditSink,
+    #[cfg_attr(feature = "openapi", schema(value_type = AuditSink))]
+    pub sink: String,
     /// Newest first.
     pub entries: Vec<AuditRow>,
     /// The `before` value for the next page, if any.
@@ -100,6 +100,17 @@ pub enum AuditSink {
     Log,
     /// To the log, and to a capped stream in Redis that all instances share.
     Redis,
+}
+
+impl AuditSink {
+    /// Returns the wire name.
+    #[must_use]
+    pub fn as_str(self) -> &'static str {
+        match self {
+            AuditSink::Log => "log",
+            AuditSink::Redis => "redis",
+        }
+    }
 }
 
 /// One row of the audit log.

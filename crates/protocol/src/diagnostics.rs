@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::admin::{GroupState, MemberState};
+use crate::open_enum::open_enum;
 use crate::problems::Problem;
 use crate::{Epoch, MetadataVersion, RevokingState, ShardProgress, ShardSet, Timestamp};
 
@@ -101,24 +102,25 @@ pub struct ShardRow {
     pub until: Option<Timestamp>,
 }
 
-/// Ownership state of a shard.
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
-pub enum ShardState {
-    /// Granted to its target owner.
-    Owned,
-    /// Its owner must release it or is finishing in-flight work on it, or a pause or seek waits for a
-    /// retained job.
-    Draining,
-    /// Under a shard hold, because a former owner may still be reading it.
-    Held,
-    /// Will be granted with its target owner's next heartbeat.
-    Pending,
-    /// No member is available to own it.
-    Unowned,
-    /// Not assigned because of a pause or a seek.
-    Paused,
+open_enum! {
+    /// Ownership state of a shard.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+    #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
+    pub enum ShardState {
+        /// Granted to its target owner.
+        Owned,
+        /// Its owner must release it or is finishing in-flight work on it, or a pause or seek waits for a
+        /// retained job.
+        Draining,
+        /// Under a shard hold, because a former owner may still be reading it.
+        Held,
+        /// Will be granted with its target owner's next heartbeat.
+        Pending,
+        /// No member is available to own it.
+        Unowned,
+        /// Not assigned because of a pause or a seek.
+        Paused,
+    }
 }
 
 /// Blocks grants of a shard while a former owner may still be reading (protocol: "Shard holds").
@@ -407,23 +409,24 @@ pub struct RevokingRow {
     pub in_flight: u64,
 }
 
-/// Why a member is `EXPIRED` or `FENCED`.
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
-pub enum Termination {
-    /// It left the group.
-    Left,
-    /// Its lease expired.
-    LeaseExpired,
-    /// Its last will reported the end of its process.
-    ProcessEnded,
-    /// It did not release shards within its rebalance timeout.
-    RebalanceTimeout,
-    /// It did not resynchronise in time during a metadata correction.
-    NotSynchronised,
-    /// It reported shards that it was not granted.
-    OwnershipViolation,
-    /// An operator evicted it.
-    Evicted,
+open_enum! {
+    /// Why a member is `EXPIRED` or `FENCED`.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+    #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
+    pub enum Termination {
+        /// It left the group.
+        Left,
+        /// Its lease expired.
+        LeaseExpired,
+        /// Its last will reported the end of its process.
+        ProcessEnded,
+        /// It did not release shards within its rebalance timeout.
+        RebalanceTimeout,
+        /// It did not resynchronise in time during a metadata correction.
+        NotSynchronised,
+        /// It reported shards that it was not granted.
+        OwnershipViolation,
+        /// An operator evicted it.
+        Evicted,
+    }
 }

@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::UnknownName;
+
 /// The recommended client reaction to an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClientAction {
@@ -24,35 +26,41 @@ macro_rules! error_codes {
         /// A machine-readable error code, documented in `docs/reference/errors.md`.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
         pub enum ErrorCode {
-            $($(#[doc = $doc])* #[serde(rename = $code)] $variant),+
+            $($(#[doc = $doc])* #[serde(rename = $code)] $variant,)+
+            /// A code from a newer version, as it was sent. It counts as an internal error.
+            #[serde(untagged)]
+            Other(UnknownName),
         }
 
         impl ErrorCode {
-            /// Every code, in the order of the table.
+            /// Every known code, in the order of the table.
             pub const ALL: &'static [ErrorCode] = &[$(ErrorCode::$variant),+];
 
-            /// Returns the wire name.
+            /// Returns the wire name, or `OTHER` for a code from a newer version.
             #[must_use]
             pub fn as_str(self) -> &'static str {
-                match self { $(ErrorCode::$variant => $code),+ }
+                match self { $(ErrorCode::$variant => $code,)+ ErrorCode::Other(_) => "OTHER" }
             }
 
             /// The HTTP status that carries this code.
             #[must_use]
             pub fn http_status(self) -> u16 {
-                match self { $(ErrorCode::$variant => $http),+ }
+                match self { $(ErrorCode::$variant => $http,)+ ErrorCode::Other(_) => 500 }
             }
 
             /// The recommended client reaction.
             #[must_use]
             pub fn client_action(self) -> ClientAction {
-                match self { $(ErrorCode::$variant => ClientAction::$action),+ }
+                match self {
+                    $(ErrorCode::$variant => ClientAction::$action,)+
+                    ErrorCode::Other(_) => ClientAction::CallOperator,
+                }
             }
 
             /// Returns the lines of the variant's doc comment, the source of `docs/reference/errors.md`.
             #[cfg(test)]
             fn doc_lines(self) -> &'static [&'static str] {
-                match self { $(ErrorCode::$variant => &[$($doc),*]),+ }
+                match self { $(ErrorCode::$variant => &[$($doc),*],)+ ErrorCode::Other(_) => &[] }
             }
         }
     };
@@ -245,9 +253,10 @@ error_codes! {
     ///
     /// The message names the command if Redis does. `rsc doctor` shows the rule that grants it.
     RedisCommandDenied = ("REDIS_COMMAND_DENIED", 503, CallOperator),
-    /// A key has the wrong type, or a shard fence is damaged.
+    /// A key has the wrong type, a shard fence is damaged, or a stream's settings are unreadable.
     ///
-    /// Another program has probably written it. Rename or delete the key, as the message says.
+    /// Another program has probably written it. Rename or delete the key, as the message says. If a
+    /// newer version has written the settings, upgrade the coordinator.
     RedisKeyInvalid = ("REDIS_KEY_INVALID", 503, CallOperator),
     /// A shard's stream or Redis consumer group could not be created.
     ///

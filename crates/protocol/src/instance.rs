@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 use crate::ErrorCode;
 use crate::admin::GroupResponse;
 use crate::memory::MemoryProblem;
+use crate::open_enum::open_enum;
 
 /// The response of `/monitoring/health`.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -48,17 +49,18 @@ pub struct Health {
     pub unreplicated_groups: usize,
 }
 
-/// Overall status of an instance.
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
-pub enum HealthStatus {
-    /// The store is available and every group is healthy.
-    Up,
-    /// The store is unavailable or nearly full, a group needs repair, or its messages do not flow.
-    Degraded,
-    /// This instance is shutting down.
-    Terminating,
+open_enum! {
+    /// Overall status of an instance.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+    #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
+    pub enum HealthStatus {
+        /// The store is available and every group is healthy.
+        Up,
+        /// The store is unavailable or nearly full, a group needs repair, or its messages do not flow.
+        Degraded,
+        /// This instance is shutting down.
+        Terminating,
+    }
 }
 
 /// Status of the metadata store.
@@ -67,7 +69,8 @@ pub enum HealthStatus {
 #[serde(rename_all = "camelCase")]
 pub struct StoreHealth {
     /// Where group metadata is kept.
-    pub kind: StoreType,
+    #[cfg_attr(feature = "openapi", schema(value_type = StoreType))]
+    pub kind: String,
     /// Whether the store responds.
     pub reachable: bool,
     /// Why the store rejects all writes, if it does.
@@ -155,20 +158,21 @@ pub struct UnhealthyGroup {
     pub message: Option<String>,
 }
 
-/// The state of a group's actor on one instance.
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
-pub enum ActorState {
-    /// The instance has not started an actor for the group.
-    #[default]
-    NotRunning,
-    /// The actor waits for requests.
-    Idle,
-    /// The actor runs a transaction.
-    InTransaction,
-    /// The actor cannot serve the group.
-    Unhealthy,
+open_enum! {
+    /// The state of a group's actor on one instance.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+    #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
+    pub enum ActorState {
+        /// The instance has not started an actor for the group.
+        #[default]
+        NotRunning,
+        /// The actor waits for requests.
+        Idle,
+        /// The actor runs a transaction.
+        InTransaction,
+        /// The actor cannot serve the group.
+        Unhealthy,
+    }
 }
 
 /// Versions and limits supported by this coordinator.

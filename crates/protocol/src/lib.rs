@@ -45,6 +45,7 @@ pub mod monitoring;
 #[cfg(feature = "mutants")]
 pub mod mutants;
 pub mod names;
+mod open_enum;
 #[cfg(feature = "openapi")]
 mod openapi;
 pub mod ordering;
@@ -68,6 +69,7 @@ pub use heartbeat::{
     RevokingState, ShardProgress, ShardRef, Status,
 };
 pub use names::{GroupKey, NameError};
+pub use open_enum::UnknownName;
 pub use shard_set::ShardSet;
 pub use time::Timestamp;
 

@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::monitoring::FieldText;
+use crate::open_enum::open_enum;
 use crate::problems::{NextStep, Problem};
 
 /// A problem with the memory of one Redis master.
@@ -21,17 +22,18 @@ pub struct MemoryProblem {
     pub largest_streams: Vec<LargeStream>,
 }
 
-/// The kinds of [`MemoryProblem`], most serious first.
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
-pub enum MemoryCondition {
-    /// The node rejects new messages.
-    Full,
-    /// The node uses at least 90% of its `maxmemory`, or shards are full to keep it from filling up.
-    Filling,
-    /// The node's `maxmemory-policy` lets it evict keys without a TTL, such as shards.
-    MayEvict,
+open_enum! {
+    /// The kinds of [`MemoryProblem`], most serious first.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+    #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
+    pub enum MemoryCondition {
+        /// The node rejects new messages.
+        Full,
+        /// The node uses at least 90% of its `maxmemory`, or shards are full to keep it from filling up.
+        Filling,
+        /// The node's `maxmemory-policy` lets it evict keys without a TTL, such as shards.
+        MayEvict,
+    }
 }
 
 /// The shards that a stream has on one node, or the dead letters of one of its groups.
@@ -59,19 +61,20 @@ pub struct LargeStream {
     pub next_step: NextStep,
 }
 
-/// The reason why a stream's messages stay in Redis.
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
-pub enum MemoryHolder {
-    /// A group has not acknowledged them, or an older message.
-    Backlog,
-    /// An operator has set a retention window, which is never shortened.
-    RetentionWindow,
-    /// The stream has no retention.
-    NoRetention,
-    /// They are dead letters.
-    DeadLetters,
-    /// Nothing is known to hold them, so default retention removes them.
-    Nothing,
+open_enum! {
+    /// The reason why a stream's messages stay in Redis.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+    #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
+    pub enum MemoryHolder {
+        /// A group has not acknowledged them, or an older message.
+        Backlog,
+        /// An operator has set a retention window, which is never shortened.
+        RetentionWindow,
+        /// The stream has no retention.
+        NoRetention,
+        /// They are dead letters.
+        DeadLetters,
+        /// Nothing is known to hold them, so default retention removes them.
+        Nothing,
+    }
 }

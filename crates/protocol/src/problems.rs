@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::monitoring::FieldText;
+use crate::open_enum::open_enum;
 use crate::{ShardSet, Timestamp};
 
 /// Something that keeps a group from processing all of its messages promptly.
@@ -125,126 +126,131 @@ impl NextStep {
     }
 }
 
-/// A view or a change that belongs to a [`NextStep`]. It applies to the problem's group or stream.
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(tag = "type", rename_all = "SCREAMING_SNAKE_CASE")]
-pub enum Action {
-    /// Shows the blocked and busy keys, with their errors.
-    ShowKeys,
-    /// Shows the members.
-    ShowMembers,
-    /// Shows the lag of each shard.
-    ShowLag,
-    /// Shows the dead letters.
-    ShowDeadLetters,
-    /// Shows the stream's resizes, and the groups that they wait for.
-    ShowResize,
-    /// Shows the coordinator's health, with what fills Redis.
-    ShowHealth,
-    /// Checks Redis and the configuration with `rsc doctor`.
-    RunDoctor,
-    /// Resumes the paused shards.
-    Resume,
-    /// Seeks all shards of the group.
-    Seek {
-        /// The latest time from which a replay covers the messages in question.
-        to: Timestamp,
-    },
-    /// Cancels the running seek.
-    CancelSeek,
-    /// Recreates missing shards and Redis consumer groups.
-    RepairShards,
-    /// Changes the stream's retention.
-    SetRetention,
-    /// Resizes the stream.
-    #[serde(rename_all = "camelCase")]
-    Resize {
-        /// The suggested number of shards.
-        shard_count: u32,
-    },
-    /// Rolls a resize back.
-    #[serde(rename_all = "camelCase")]
-    RollBack {
-        /// The group's migration.
-        resharding_id: String,
-    },
-    /// Evicts a member.
-    #[serde(rename_all = "camelCase")]
-    Evict {
-        /// The member.
-        member_id: String,
-    },
-    /// Removes a Redis consumer group of the stream, with its position.
-    #[serde(rename_all = "camelCase")]
-    RemoveFromRedis {
-        /// The Redis consumer group, which the coordinator does not manage.
-        consumer_group: String,
-    },
+open_enum! {
+    /// A view or a change that belongs to a [`NextStep`]. It applies to the problem's group or stream.
+    #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+    #[serde(tag = "type", rename_all = "SCREAMING_SNAKE_CASE")]
+    pub enum Action {
+        /// Shows the blocked and busy keys, with their errors.
+        ShowKeys,
+        /// Shows the members.
+        ShowMembers,
+        /// Shows the lag of each shard.
+        ShowLag,
+        /// Shows the dead letters.
+        ShowDeadLetters,
+        /// Shows the stream's resizes, and the groups that they wait for.
+        ShowResize,
+        /// Shows the coordinator's health, with what fills Redis.
+        ShowHealth,
+        /// Checks Redis and the configuration with `rsc doctor`.
+        RunDoctor,
+        /// Resumes the paused shards.
+        Resume,
+        /// Seeks all shards of the group.
+        Seek {
+            /// The latest time from which a replay covers the messages in question.
+            to: Timestamp,
+        },
+        /// Cancels the running seek.
+        CancelSeek,
+        /// Recreates missing shards and Redis consumer groups.
+        RepairShards,
+        /// Changes the stream's retention.
+        SetRetention,
+        /// Resizes the stream.
+        #[serde(rename_all = "camelCase")]
+        Resize {
+            /// The suggested number of shards.
+            shard_count: u32,
+        },
+        /// Rolls a resize back.
+        #[serde(rename_all = "camelCase")]
+        RollBack {
+            /// The group's migration.
+            resharding_id: String,
+        },
+        /// Evicts a member.
+        #[serde(rename_all = "camelCase")]
+        Evict {
+            /// The member.
+            member_id: String,
+        },
+        /// Removes a Redis consumer group of the stream, with its position.
+        #[serde(rename_all = "camelCase")]
+        RemoveFromRedis {
+            /// The Redis consumer group, which the coordinator does not manage.
+            consumer_group: String,
+        },
+    }
+    other: serde_json::Map<String, serde_json::Value>
 }
 
-/// How urgent a [`Problem`] is, most urgent first.
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
-pub enum Severity {
-    /// Messages are lost or do not flow, or the coordinator cannot tell.
-    Error,
-    /// Messages flow, but the group needs attention.
-    Warning,
-    /// It is intended, or ends by itself.
-    Info,
+open_enum! {
+    /// How urgent a [`Problem`] is, most urgent first.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+    #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
+    pub enum Severity {
+        /// Messages are lost or do not flow, or the coordinator cannot tell.
+        Error,
+        /// Messages flow, but the group needs attention.
+        Warning,
+        /// It is intended, or ends by itself.
+        Info,
+    }
 }
 
-/// The kinds of [`Problem`], in the order in which those of one severity are listed.
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
-pub enum ProblemKind {
-    /// A Redis node with keys of the stream is full, is close to `maxmemory`, or may evict those keys.
-    RedisMemory,
-    /// Shards refuse new messages, because the group's backlog or dead letters would fill Redis.
-    ShardFull,
-    /// The metadata cannot be read or written, so the group rejects heartbeats.
-    Unavailable,
-    /// The shards could not be sampled recently.
-    SampleStale,
-    /// A shard's stream or Redis consumer group does not exist.
-    ShardMissing,
-    /// Messages were removed from a shard before they were acknowledged.
-    Trimmed,
-    /// A removed shard has messages that no member will read.
-    Stranded,
-    /// A member has no free handler, or a shard's oldest message waits for no known reason.
-    Stalled,
-    /// A consumer breaks the protocol, which waiting will not fix.
-    MemberMisbehaving,
-    /// A member has sent no heartbeat for half a lease.
-    MemberSilent,
-    /// Redis lost writes, and members are being resynchronised.
-    Correction,
-    /// Shards are unassigned while their cursors are moved.
-    Seeking,
-    /// An operator paused shards.
-    Paused,
-    /// No member is available to read the shards.
-    NoConsumer,
-    /// A consumer group is not draining a shard that is being removed.
-    ResizeBlocked,
-    /// A message is older than the stall timeout, for example because of a long job or too much load.
-    Behind,
-    /// Handlers keep declining the messages of many keys, or a message that holds up other keys.
-    Declining,
-    /// Consumers report keys whose handler keeps failing. Some keys may always do so, so it comes late.
-    Failing,
-    /// The dead-letter stream has messages.
-    DeadLetters,
-    /// A resize is running.
-    Resizing,
-    /// Newer messages wait for those from before a resize.
-    KeyOrderWait,
-    /// Shards are moving between members.
-    Rebalancing,
+open_enum! {
+    /// The kinds of [`Problem`], in the order in which those of one severity are listed.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+    #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
+    pub enum ProblemKind {
+        /// A Redis node with keys of the stream is full, is close to `maxmemory`, or may evict those keys.
+        RedisMemory,
+        /// Shards refuse new messages, because the group's backlog or dead letters would fill Redis.
+        ShardFull,
+        /// The metadata cannot be read or written, so the group rejects heartbeats. As a warning, only the
+        /// stream's settings cannot be read.
+        Unavailable,
+        /// The shards could not be sampled recently.
+        SampleStale,
+        /// A shard's stream or Redis consumer group does not exist.
+        ShardMissing,
+        /// Messages were removed from a shard before they were acknowledged.
+        Trimmed,
+        /// A removed shard has messages that no member will read.
+        Stranded,
+        /// A member has no free handler, or a shard's oldest message waits for no known reason.
+        Stalled,
+        /// A consumer breaks the protocol, which waiting will not fix.
+        MemberMisbehaving,
+        /// A member has sent no heartbeat for half a lease.
+        MemberSilent,
+        /// Redis lost writes, and members are being resynchronised.
+        Correction,
+        /// Shards are unassigned while their cursors are moved.
+        Seeking,
+        /// An operator paused shards.
+        Paused,
+        /// No member is available to read the shards.
+        NoConsumer,
+        /// A consumer group is not draining a shard that is being removed.
+        ResizeBlocked,
+        /// A message is older than the stall timeout, for example because of a long job or too much load.
+        Behind,
+        /// Handlers keep declining the messages of many keys, or a message that holds up other keys.
+        Declining,
+        /// Consumers report keys whose handler keeps failing. Some keys may always do so, so it comes late.
+        Failing,
+        /// The dead-letter stream has messages.
+        DeadLetters,
+        /// A resize is running.
+        Resizing,
+        /// Newer messages wait for those from before a resize.
+        KeyOrderWait,
+        /// Shards are moving between members.
+        Rebalancing,
+    }
 }
 
 /// The problems of one group, in a response about several.

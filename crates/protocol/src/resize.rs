@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::heartbeat::ShardRef;
+use crate::open_enum::open_enum;
 use crate::pluralize;
 use crate::time::Timestamp;
 
@@ -273,33 +274,35 @@ pub struct DrainWait {
     pub pending_deleted: u64,
 }
 
-/// The reason why a shard is not drained.
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
-pub enum BlockReason {
-    /// A coordinated group is missing from the stream and must be provisioned again.
-    GroupMissing,
-    /// Some messages have not been delivered to the group.
-    Undelivered,
-    /// All messages are delivered, but some are not acknowledged.
-    Pending,
-    /// The key is not a stream.
-    WrongType,
-    /// Only pending entries of deleted messages were found, but there are too many to inspect them all.
-    PendingUndecided,
+open_enum! {
+    /// The reason why a shard is not drained.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+    #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
+    pub enum BlockReason {
+        /// A coordinated group is missing from the stream and must be provisioned again.
+        GroupMissing,
+        /// Some messages have not been delivered to the group.
+        Undelivered,
+        /// All messages are delivered, but some are not acknowledged.
+        Pending,
+        /// The key is not a stream.
+        WrongType,
+        /// Only pending entries of deleted messages were found, but there are too many to inspect them all.
+        PendingUndecided,
+    }
 }
 
 impl BlockReason {
     /// Returns the wire name.
     #[must_use]
-    pub fn as_str(self) -> &'static str {
+    pub fn as_str(&self) -> &str {
         match self {
             BlockReason::GroupMissing => "GROUP_MISSING",
             BlockReason::Undelivered => "UNDELIVERED",
             BlockReason::Pending => "PENDING",
             BlockReason::WrongType => "WRONG_TYPE",
             BlockReason::PendingUndecided => "PENDING_UNDECIDED",
+            BlockReason::Other(name) => name.as_str(),
         }
     }
 }

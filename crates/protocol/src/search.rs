@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::ShardSet;
 use crate::monitoring::{EntryId, Message};
+use crate::open_enum::open_enum;
 use crate::pending::KeyState;
 
 /// Response of `GET …/messages`: the result of one step of a search.
@@ -101,18 +102,19 @@ pub struct MessageStatus {
     pub is_deleted: bool,
 }
 
-/// How far a group has got with a message.
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
-pub enum MessageState {
-    /// It has not been delivered.
-    Unread,
-    /// It has been delivered, and is not acknowledged.
-    Pending,
-    /// The group is past it. That includes a message that a seek passed over, or whose dead letter was
-    /// purged.
-    Acknowledged,
-    /// The group is past it, and it has a dead letter or a redriven copy.
-    DeadLettered,
+open_enum! {
+    /// How far a group has got with a message.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+    #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
+    pub enum MessageState {
+        /// It has not been delivered.
+        Unread,
+        /// It has been delivered, and is not acknowledged.
+        Pending,
+        /// The group is past it. That includes a message that a seek passed over, or whose dead letter was
+        /// purged.
+        Acknowledged,
+        /// The group is past it, and it has a dead letter or a redriven copy.
+        DeadLettered,
+    }
 }

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::controls::Position;
 use crate::monitoring::{EntryId, FieldText, Message};
+use crate::open_enum::open_enum;
 use crate::selection::{ErrorCount, Selection};
 use crate::{ErrorBody, ShardRef};
 
@@ -148,19 +149,20 @@ pub struct RetentionHolder {
     pub shards: Vec<ShardRef>,
 }
 
-/// The reason why a Redis consumer group holds back retention.
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
-pub enum RetentionHoldReason {
-    /// A coordinated group is missing from the shard, and would start at the message.
-    GroupMissing,
-    /// A group that the coordinator does not manage has not acknowledged the message.
-    Pending,
-    /// A seek may move the group's cursor back to the message.
-    Seeking,
-    /// The group has not read the message.
-    Undelivered,
+open_enum! {
+    /// The reason why a Redis consumer group holds back retention.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+    #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
+    pub enum RetentionHoldReason {
+        /// A coordinated group is missing from the shard, and would start at the message.
+        GroupMissing,
+        /// A group that the coordinator does not manage has not acknowledged the message.
+        Pending,
+        /// A seek may move the group's cursor back to the message.
+        Seeking,
+        /// The group has not read the message.
+        Undelivered,
+    }
 }
 
 /// Body of `DELETE /streams/{p}`.

@@ -13,6 +13,7 @@ pub(crate) mod health;
 pub(crate) mod init;
 mod login;
 pub(crate) mod memory_store;
+mod newer_coordinator;
 mod paused_drain;
 mod reasons;
 mod retained;

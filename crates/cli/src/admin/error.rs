@@ -7,6 +7,8 @@ use rsc_client::http::ErrorResponse;
 use rsc_protocol::ErrorCode;
 use thiserror::Error;
 
+use super::output::format::wire_name;
+
 /// Shown by `--help` and in the generated reference.
 pub(crate) const EXIT_CODES: &str = "Exit codes:
   0  success
@@ -98,7 +100,7 @@ fn exit_for_status(status: u16) -> Exit {
 /// Creates the error that an API response with this code would produce.
 pub(crate) fn api_error(code: ErrorCode, message: &str) -> CommandError {
     let response =
-        ErrorResponse { error_code: code.as_str().to_owned(), message: message.to_owned(), in_doubt: false };
+        ErrorResponse { error_code: wire_name(code), message: message.to_owned(), in_doubt: false };
     CommandError::from_response(code.http_status(), &response)
 }
 

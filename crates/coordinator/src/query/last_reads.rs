@@ -25,7 +25,7 @@ impl Urgency {
         match group.state {
             _ if group.metadata_correction.is_some() || !group.warnings.is_empty() => Self::Warning,
             _ if group.active_resharding_id.is_some() || !group.holds.is_empty() => Self::Changing,
-            GroupState::Assigning | GroupState::Reconciling => Self::Changing,
+            GroupState::Assigning | GroupState::Reconciling | GroupState::Other(_) => Self::Changing,
             GroupState::Stable => Self::Stable,
             GroupState::Empty => Self::Empty,
         }

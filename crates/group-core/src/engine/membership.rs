@@ -134,7 +134,7 @@ fn termination_reason(cause: Option<Termination>) -> &'static str {
         }
         Some(Termination::OwnershipViolation) => "the member was fenced for reporting shards it does not own",
         Some(Termination::Evicted) => "an operator evicted the member",
-        None => "the member is no longer live",
+        Some(Termination::Other(_)) | None => "the member is no longer live",
     }
 }
 

@@ -181,7 +181,7 @@ impl Report {
     ) {
         let level = match problem.severity {
             Severity::Error => Level::Error,
-            Severity::Warning => Level::Warning,
+            Severity::Warning | Severity::Other(_) => Level::Warning,
             Severity::Info => Level::Info,
         };
         self.push(level, id, subject, format!("{}. {}", problem.title, problem.detail), hint);

@@ -76,6 +76,8 @@ enum Failure {
     OutcomeUnknown(String),
     /// The coordinator returned an error.
     Rejected(CommandError),
+    /// The request has succeeded, but the body is not what this version expects.
+    Unreadable(CommandError),
 }
 
 /// Whether a request may be repeated after an unknown outcome.
@@ -195,10 +197,18 @@ impl Client {
         build: impl Fn(Url) -> RequestBuilder,
     ) -> CommandResult<ResponseBody<T>> {
         let mut unavailable = Vec::new();
+        let mut unreadable = None;
         for coordinator in &self.coordinators {
-            let request = coordinator.authorize(build(api_url(&coordinator.url, path, query)?));
-            match coordinator.call(request).await {
+            let request = build(api_url(&coordinator.url, path, query)?);
+            match self.call(coordinator, request).await {
                 Ok(body) => return Ok(body),
+                Err(Failure::Unreadable(error)) if repeat == Repeat::Unsafe => {
+                    return Err(
+                        error.with_hint("the coordinator has accepted the request, so do not repeat it")
+                    );
+                }
+                // During an upgrade, the next coordinator may have this command's version.
+                Err(Failure::Unreadable(error)) => unreadable = Some(error),
                 Err(Failure::OutcomeUnknown(reason)) if repeat == Repeat::Unsafe => {
                     return Err(outcome_unknown(&reason));
                 }
@@ -211,7 +221,7 @@ impl Client {
                 Err(Failure::Rejected(error)) => return Err(coordinator.with_login_hint(error)),
             }
         }
-        Err(all_unavailable(&unavailable))
+        Err(unreadable.unwrap_or_else(|| all_unavailable(&unavailable)))
     }
 
     /// Requests a probe such as `readyz` from every coordinator. Returns the results by address.
@@ -220,14 +230,17 @@ impl Client {
         self.addresses().zip(join_all(probes).await).collect()
     }
 
-    /// Requests the health report of the coordinator with this position, or says why there is none.
-    pub(crate) async fn health(&self, position: usize) -> Result<Health, String> {
+    /// Requests the health report of the coordinator with this position.
+    ///
+    /// The inner error says why the coordinator has sent none. The outer one means that it is unreadable.
+    pub(crate) async fn health(&self, position: usize) -> CommandResult<Result<Health, String>> {
         let coordinator = &self.coordinators[position];
-        let url = api_url(&coordinator.url, &["monitoring", "health"], &[]).map_err(|error| error.message)?;
-        match coordinator.call(coordinator.authorize(self.http.get(url).timeout(HEALTH_TIMEOUT))).await {
-            Ok(body) => Ok(body.value),
-            Err(Failure::Unavailable(reason) | Failure::OutcomeUnknown(reason)) => Err(reason),
-            Err(Failure::Rejected(error)) => Err(coordinator.with_login_hint(error).message),
+        let url = api_url(&coordinator.url, &["monitoring", "health"], &[])?;
+        match self.call(coordinator, self.http.get(url).timeout(HEALTH_TIMEOUT)).await {
+            Ok(body) => Ok(Ok(body.value)),
+            Err(Failure::Unavailable(reason) | Failure::OutcomeUnknown(reason)) => Ok(Err(reason)),
+            Err(Failure::Rejected(error)) => Ok(Err(coordinator.with_login_hint(error).message)),
+            Err(Failure::Unreadable(error)) => Err(error),
         }
     }
 
@@ -239,17 +252,45 @@ impl Client {
             Failure::Rejected(error) => {
                 CommandError::new(error.exit, format!("{}: {error}", coordinator.address()))
             }
+            Failure::Unreadable(error) => error,
         };
         let request = self.http.get(url_with_path(&coordinator.url, &[name])).timeout(PROBE_TIMEOUT);
-        coordinator.call::<Probe>(coordinator.authorize(request)).await.map_err(to_error)?;
+        self.call::<Probe>(coordinator, request).await.map_err(to_error)?;
+        // Many servers answer a probe with `{"status": "UP"}`.
+        self.identify(coordinator).await.map_err(to_error)
+    }
 
-        // Many servers answer a probe with `{"status": "UP"}`, so also call the API. This route does
-        // not use the store, and a rejection identifies a coordinator as well as a success does.
-        let url = api_url(&coordinator.url, &["monitoring", "session"], &[])?;
-        let request = coordinator.authorize(self.http.get(url).timeout(PROBE_TIMEOUT));
-        match coordinator.call::<SessionResponse>(request).await {
-            Ok(_) | Err(Failure::Rejected(_)) => Ok(()),
-            Err(failure) => Err(to_error(failure)),
+    /// Sends an authenticated request whose response is one JSON document.
+    async fn call<T: DeserializeOwned>(
+        &self,
+        coordinator: &Coordinator,
+        request: RequestBuilder,
+    ) -> Result<ResponseBody<T>, Failure> {
+        let (status, decoded) = coordinator.send(request).await?;
+        match decoded {
+            Decoded::Success { body, text } => Ok(ResponseBody { value: body, text }),
+            Decoded::Error(response) => {
+                Err(Failure::Rejected(CommandError::from_response(status.as_u16(), &response)))
+            }
+            Decoded::NotCoordinator { reason } => {
+                if status.is_success() && self.identify(coordinator).await.is_ok() {
+                    return Err(coordinator.unreadable_response(&reason));
+                }
+                Err(coordinator.foreign_response(status, &reason))
+            }
+        }
+    }
+
+    /// Checks that the server is a coordinator, of any version.
+    ///
+    /// This route does not use the store, and a rejection identifies a coordinator as well as a success does.
+    async fn identify(&self, coordinator: &Coordinator) -> Result<(), Failure> {
+        let url = api_url(&coordinator.url, &["monitoring", "session"], &[]).map_err(Failure::Rejected)?;
+        match coordinator.send::<SessionResponse>(self.http.get(url).timeout(PROBE_TIMEOUT)).await? {
+            (_, Decoded::Success { .. } | Decoded::Error(_)) => Ok(()),
+            (status, Decoded::NotCoordinator { reason }) => {
+                Err(coordinator.foreign_response(status, &reason))
+            }
         }
     }
 }
@@ -276,32 +317,39 @@ impl Coordinator {
         }
     }
 
-    /// Sends a request whose response is one JSON document.
-    async fn call<T: DeserializeOwned>(&self, request: RequestBuilder) -> Result<ResponseBody<T>, Failure> {
+    async fn send<T: DeserializeOwned>(
+        &self,
+        request: RequestBuilder,
+    ) -> Result<(StatusCode, Decoded<T>), Failure> {
         // A lookup can take longer than the request may.
         resolve(&self.url)
             .await
             .map_err(|error| Failure::Unavailable(format!("{}: {error}", self.address())))?;
-        let response = request.send().await.map_err(|error| self.transport_failure(error))?;
+        let response = self.authorize(request).send().await.map_err(|error| self.transport_failure(error))?;
         let status = response.status();
-        match decode(response).await.map_err(|error| self.transport_failure(error))? {
-            Decoded::Success { body, text } => Ok(ResponseBody { value: body, text }),
-            Decoded::Error(response) => {
-                Err(Failure::Rejected(CommandError::from_response(status.as_u16(), &response)))
-            }
-            Decoded::NotCoordinator { reason } => {
-                let reason = format!(
-                    "{}: the response is not from a coordinator (HTTP status {}, {reason})",
-                    self.address(),
-                    status.as_u16()
-                );
-                // A proxy may have forwarded the request, unless its status says that it did not.
-                let was_refused = status.is_redirection()
-                    || status.is_client_error()
-                    || status == StatusCode::SERVICE_UNAVAILABLE;
-                Err(if was_refused { Failure::Unavailable(reason) } else { Failure::OutcomeUnknown(reason) })
-            }
-        }
+        let decoded = decode(response).await.map_err(|error| self.transport_failure(error))?;
+        Ok((status, decoded))
+    }
+
+    fn foreign_response(&self, status: StatusCode, reason: &str) -> Failure {
+        let reason = format!(
+            "{}: the response is not from a coordinator (HTTP status {}, {reason})",
+            self.address(),
+            status.as_u16()
+        );
+        // A proxy may have forwarded the request, unless its status says that it did not.
+        let was_refused =
+            status.is_redirection() || status.is_client_error() || status == StatusCode::SERVICE_UNAVAILABLE;
+        if was_refused { Failure::Unavailable(reason) } else { Failure::OutcomeUnknown(reason) }
+    }
+
+    fn unreadable_response(&self, reason: &str) -> Failure {
+        let version = env!("CARGO_PKG_VERSION");
+        let address = self.address();
+        let message = format!("rsc {version} cannot read the response of coordinator {address} ({reason})");
+        Failure::Unreadable(
+            CommandError::failed(message).with_hint("use the rsc of the coordinator's version"),
+        )
     }
 
     fn transport_failure(&self, error: reqwest::Error) -> Failure {

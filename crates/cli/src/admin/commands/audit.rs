@@ -32,7 +32,7 @@ pub(crate) async fn audit(client: &Client, screen: &Screen, arguments: &AuditArg
         document["applications"] = json!(applications);
         return screen.json(&document.to_string());
     }
-    if operators.sink == AuditSink::Log {
+    if operators.sink == AuditSink::Log.as_str() {
         screen.print(
             "showing recent entries of this instance only (audit.sink is log); see the logs for the rest",
         )?;
@@ -70,7 +70,7 @@ fn print_entries(screen: &Screen, page: &AuditResponse) -> CommandResult {
             or_none(entry.user.as_ref()),
             field(&entry.action),
             outcome_field(entry.outcome),
-            or_none(entry.error_code.map(rsc_protocol::ErrorCode::as_str)),
+            or_none(entry.error_code.map(wire_name)),
             or_none(entry.requested_by.as_ref()),
             or_none(entry.reason.as_ref()),
             plain(row.id),
@@ -87,7 +87,7 @@ fn outcome_field(outcome: AuditOutcome) -> Field {
         AuditOutcome::Refused | AuditOutcome::Failed | AuditOutcome::Unknown | AuditOutcome::Unanswered => {
             Tone::Bad
         }
-        AuditOutcome::Other => Tone::Waiting,
+        AuditOutcome::Other(_) => Tone::Waiting,
     };
     toned(wire_name(outcome), tone)
 }

@@ -1,5 +1,5 @@
-//! `rsc health`: shows readiness and problems. Only readiness decides the exit code, because
-//! restarting a container does not fix the problems of a group.
+//! `rsc health`: shows readiness and problems. Problems do not change the exit code, because
+//! restarting a container does not fix them.
 
 use clap::Args;
 use futures_util::future::join_all;
@@ -17,8 +17,8 @@ use crate::admin::output::screen::Screen;
 /// Check whether coordinators are ready, and show their problems.
 ///
 /// Exits with 0 if every listed coordinator is ready, even if it reports problems. Exits with 5 if
-/// any is unreachable, is shutting down or cannot reach Redis. Showing problems needs a login if
-/// the coordinator requires one.
+/// any is unreachable, is shutting down or cannot reach Redis, and with 1 if its report cannot be
+/// read. Showing problems needs a login if the coordinator requires one.
 #[derive(Args, Clone, Debug)]
 pub struct HealthArguments {
     /// Check only that the process responds, regardless of Redis
@@ -32,7 +32,14 @@ pub struct HealthArguments {
 enum Report {
     NotRequested,
     Unknown { reason: String },
+    Unreadable(CommandError),
     Known(Box<Health>),
+}
+
+impl Report {
+    fn check_readable(self) -> CommandResult {
+        if let Report::Unreadable(error) = self { Err(error) } else { Ok(()) }
+    }
 }
 
 pub(crate) async fn health(client: &Client, screen: &Screen, arguments: &HealthArguments) -> CommandResult {
@@ -44,8 +51,9 @@ pub(crate) async fn health(client: &Client, screen: &Screen, arguments: &HealthA
             return Report::NotRequested;
         }
         match client.health(position).await {
-            Ok(health) => Report::Known(Box::new(health)),
-            Err(reason) => Report::Unknown { reason },
+            Ok(Ok(health)) => Report::Known(Box::new(health)),
+            Ok(Err(reason)) => Report::Unknown { reason },
+            Err(error) => Report::Unreadable(error),
         }
     });
     let reports = join_all(reports).await;
@@ -64,7 +72,7 @@ pub(crate) async fn health(client: &Client, screen: &Screen, arguments: &HealthA
         }
     }
     let errors: Vec<CommandError> = results.into_iter().filter_map(|(_, result)| result.err()).collect();
-    let Some(first) = errors.first() else { return Ok(()) };
+    let Some(first) = errors.first() else { return reports.into_iter().try_for_each(Report::check_readable) };
     let lines: Vec<String> = errors.iter().map(|reason| format!("not {status}: {reason}")).collect();
     Err(CommandError::new(first.exit, lines.join("\n")))
 }
@@ -77,6 +85,7 @@ fn describe(readiness: &str, report: &Report) -> Vec<String> {
             let reason = reason.replace('\n', "; ");
             return vec![escaped(&format!("{readiness}; its problems are unknown: {reason}"))];
         }
+        Report::Unreadable(_) => return vec![escaped(&format!("{readiness}; its report cannot be read"))],
         Report::Known(health) => health,
     };
     let mut lines = vec![match &health.reason {

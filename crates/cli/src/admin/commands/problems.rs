@@ -33,7 +33,7 @@ pub(super) fn status(problems: &[Problem], is_sampled: bool) -> Field {
 pub(super) fn tone(severity: Severity) -> Tone {
     match severity {
         Severity::Error => Tone::Bad,
-        Severity::Warning => Tone::Waiting,
+        Severity::Warning | Severity::Other(_) => Tone::Waiting,
         Severity::Info => Tone::Dim,
     }
 }
@@ -71,14 +71,16 @@ fn describe_step(step: &NextStep, names: Names<'_>) -> String {
 /// Returns the unescaped text of a step, which ends with its command unless it has named that already.
 #[must_use]
 pub fn step_with_command(step: &NextStep, stream: &str, group: &str) -> String {
-    let command = command(&step.action, Names { stream, group });
-    if step.text.contains(&command) { step.text.clone() } else { format!("{}: {command}", step.text) }
+    match command(&step.action, Names { stream, group }) {
+        Some(command) if !step.text.contains(&command) => format!("{}: {command}", step.text),
+        _ => step.text.clone(),
+    }
 }
 
-/// Returns the command that performs `action`.
-fn command(action: &Action, Names { stream, group }: Names<'_>) -> String {
+/// Returns the command that performs `action`, unless only a newer version has one.
+fn command(action: &Action, Names { stream, group }: Names<'_>) -> Option<String> {
     let of_group = |subcommand: &str, flags: &str| shell_command(subcommand, &[stream, group], flags);
-    match action {
+    let command = match action {
         Action::ShowKeys => of_group("pending", ""),
         Action::ShowMembers => of_group("describe", "--all"),
         Action::ShowLag => of_group("lag", ""),
@@ -97,7 +99,9 @@ fn command(action: &Action, Names { stream, group }: Names<'_>) -> String {
         Action::RemoveFromRedis { consumer_group } => {
             shell_command("delete", &[stream, consumer_group], "--from-redis --reason TEXT")
         }
-    }
+        Action::Other(_) => return None,
+    };
+    Some(command)
 }
 
 /// Names the key that a problem is about, as escaped text.

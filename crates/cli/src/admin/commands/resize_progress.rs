@@ -71,7 +71,9 @@ impl Progress {
 fn can_block(problem: &Problem) -> bool {
     match problem.severity {
         Severity::Error => problem.kind != ProblemKind::ShardFull,
-        Severity::Warning => !matches!(problem.kind, ProblemKind::DeadLetters | ProblemKind::RedisMemory),
+        Severity::Warning | Severity::Other(_) => {
+            !matches!(problem.kind, ProblemKind::DeadLetters | ProblemKind::RedisMemory)
+        }
         Severity::Info => problem.kind == ProblemKind::Paused,
     }
 }

@@ -187,6 +187,7 @@ fn describe_holder(stream: &str, holder: &RetentionHolder) -> String {
             None => "it is seeking".to_owned(),
         },
         RetentionHoldReason::Undelivered => format!("it has not read {message}"),
+        RetentionHoldReason::Other(reason) => format!("{} at {message}", reason.as_str()),
     };
     let mut text = format!("group {group:?} holds back {}: {cause}", shards.describe());
     if holder.unmanaged {

@@ -83,8 +83,8 @@ fn describe_owned(ranges: &str) -> String {
 }
 
 /// Describes a termination cause as a phrase that follows the member's name.
-fn describe_termination(cause: Termination) -> &'static str {
-    match cause {
+fn describe_termination(cause: Termination) -> String {
+    let phrase = match cause {
         Termination::Left => "left",
         Termination::LeaseExpired => "expired: it sent no heartbeat within its lease",
         Termination::ProcessEnded => "expired: its process ended without leaving",
@@ -92,7 +92,9 @@ fn describe_termination(cause: Termination) -> &'static str {
         Termination::NotSynchronised => "was fenced: it did not resynchronise in time",
         Termination::OwnershipViolation => "was fenced: it reported shards that it was not granted",
         Termination::Evicted => "was evicted by an operator",
-    }
+        Termination::Other(name) => return format!("is gone: {}", name.as_str()),
+    };
+    phrase.to_owned()
 }
 
 fn shards_named(ranges: &str) -> String {

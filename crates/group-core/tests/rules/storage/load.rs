@@ -464,7 +464,7 @@ fn tolerates_unknown_causes() {
     fixture.fields.insert("aggregate".to_owned(), snapshot.to_string().into_bytes());
     let group = fixture.group();
     assert!(group.is_on_hold(1, fixture.now), "a hold with an unknown cause still applies");
-    assert_eq!(group.members["p"].termination, None);
+    assert_eq!(json!(group.members["p"].termination), "EATEN_BY_BEARS");
 }
 
 #[test]

@@ -42,7 +42,7 @@ pub(super) fn headline(GroupDetails { name, assignments, members, .. }: &GroupDe
     }
     let caveat = match assignments.problems.first().map(|problem| problem.severity) {
         Some(Severity::Error) => " but degraded",
-        Some(Severity::Warning) => " but needs attention",
+        Some(Severity::Warning | Severity::Other(_)) => " but needs attention",
         Some(Severity::Info) | None => "",
     };
     let owned = assignments.shards.iter().filter(|shard| shard.state == ShardState::Owned).count();

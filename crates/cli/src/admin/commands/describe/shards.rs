@@ -98,7 +98,7 @@ fn waits_for(shard: &ShardRow, problems: &[Problem]) -> Option<String> {
     };
     Some(match shard.state {
         ShardState::Owned if shard.unconfirmed => "confirmation".to_owned(),
-        ShardState::Owned => return None,
+        ShardState::Owned | ShardState::Other(_) => return None,
         ShardState::Unowned => "a member".to_owned(),
         ShardState::Paused if problems.iter().any(is_seek) => "seek".to_owned(),
         ShardState::Paused => "resume".to_owned(),
@@ -114,7 +114,11 @@ fn waits_for(shard: &ShardRow, problems: &[Problem]) -> Option<String> {
 fn shard_state_field(state: ShardState) -> Field {
     let tone = match state {
         ShardState::Owned => Tone::Good,
-        ShardState::Draining | ShardState::Held | ShardState::Pending | ShardState::Paused => Tone::Waiting,
+        ShardState::Draining
+        | ShardState::Held
+        | ShardState::Pending
+        | ShardState::Paused
+        | ShardState::Other(_) => Tone::Waiting,
         ShardState::Unowned => Tone::Bad,
     };
     toned(wire_name(state), tone)
