@@ -251,6 +251,8 @@ impl CoordinatorError {
             }
             StoreError::Misconfigured(_) => unavailable("Redis cannot be used as configured")
                 .with_hint("see the coordinator's log, or run `rsc doctor`"),
+            StoreError::Unreadable(message) => Self::new(ErrorCode::RedisKeyInvalid, message.clone())
+                .with_hint("use the version that has written them, or run `rsc doctor`"),
             StoreError::Unexpected(_) => {
                 unavailable("unexpected reply from Redis").with_hint("see the coordinator's log")
             }

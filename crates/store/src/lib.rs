@@ -27,7 +27,7 @@ pub use api::sample::{
 };
 pub use api::shard_usage::{AcknowledgedRange, ShardSize};
 pub use api::stream_data::{
-    AppendError, Appended, DeadLetterAction, DeadLetterChange, MAX_COPIED_BYTES, NewMessage,
+    AppendError, Appended, DeadLetterAction, DeadLetterChange, DecodedSettings, MAX_COPIED_BYTES, NewMessage,
     PendingOperation, PendingWork, StreamData, StreamDeletion, StreamSettings, WhenFull,
 };
 pub use api::stream_reads::{

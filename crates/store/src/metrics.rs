@@ -61,7 +61,7 @@ pub(crate) fn record_lock(result: &Result<LockResult, StoreError>) {
         Ok(LockResult::WrongType { .. }) => "wrong_type",
         Err(StoreError::Unavailable(_)) => "unavailable",
         Err(StoreError::Rejected(_) | StoreError::WrongType(_) | StoreError::Misconfigured(_)) => "rejected",
-        Err(StoreError::Unexpected(_)) => "unexpected",
+        Err(StoreError::Unexpected(_) | StoreError::Unreadable(_)) => "unexpected",
     };
     counter!("rsc_store_lock_total", "outcome" => outcome).increment(1);
 }

@@ -122,3 +122,34 @@ async fn redrives_trims_and_deletes_on_a_cluster() {
     api.delete(root, &body("deleteData", json!(true))).await.success();
     assert!(all("EXISTS", 0));
 }
+
+#[tokio::test]
+async fn reports_and_keeps_settings_that_it_cannot_read() {
+    const SETTINGS: &str = "redis-stream:coord:streams";
+    const NEWER: &str = r#"{"retentionWindowMs":0,"legalHold":true}"#;
+    let fixture = Fixture::new().await;
+    fixture.redis.exec(&["HSET", SETTINGS, "orders", NEWER]);
+    fixture.fill_acknowledged("orders:0", "1-1");
+    fixture.exec("XADD orders:billing:dlq 1-1 n 1");
+
+    for command in [
+        "dlq purge orders billing --all --reason r",
+        "retention orders",
+        "retention orders --window 1h --reason r",
+        "create orders audit",
+        "delete-stream orders --force --reason r",
+    ] {
+        fixture.expect(command, 5, &["REDIS_KEY_INVALID", "legalHold"]).await;
+    }
+    fixture.expect("create orders billing --if-not-exists", 0, &[]).await;
+    fixture.expect("dlq list orders billing", 0, &["1-1"]).await;
+    let is_reported = async || fixture.rsc("health").await.stdout.contains("settings are unreadable");
+    wait_until("health reports the settings", is_reported).await;
+    Tool::on(&fixture.redis).doctor().await.expect("retention", "warning", "legalHold");
+    assert_eq!(fixture.redis.query::<String>(&["HGET", SETTINGS, "orders"]), NEWER);
+    assert_eq!((fixture.length("orders:0"), fixture.length("orders:billing:dlq")), (1, 1));
+
+    fixture.redis.exec(&["HSET", SETTINGS, "orders", r#"{"retentionWindowMs":0}"#]);
+    wait_until("trimming resumes", async || fixture.length("orders:0") == 0).await;
+    assert!(!is_reported().await);
+}

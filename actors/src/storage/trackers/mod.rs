@@ -3,11 +3,13 @@
 mod orphaned_leases;
 mod provision_denials;
 pub(crate) mod replication;
+mod unreadable_settings;
 pub mod write_errors;
 
 pub use self::orphaned_leases::OrphanedLeases;
 pub use self::provision_denials::ProvisionDenials;
 pub use self::replication::ReplicationTracker;
+pub use self::unreadable_settings::UnreadableSettings;
 use self::write_errors::WriteErrorTracker;
 
 /// The trackers of one process.
@@ -19,6 +21,8 @@ pub struct Trackers {
     pub provision_denials: ProvisionDenials,
     /// Groups whose last commit reached too few replicas.
     pub replication: ReplicationTracker,
+    /// Streams whose settings are damaged, or from a newer version.
+    pub unreadable_settings: UnreadableSettings,
     /// The writes that Redis has rejected.
     pub write_errors: WriteErrorTracker,
 }

@@ -1,15 +1,15 @@
 //! Applies retention and resumes interrupted operations in the background.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
 use rand::seq::SliceRandom;
-use rsc_actors::error::Result;
+use rsc_actors::error::{CoordinatorError, Result};
 use rsc_actors::runtime::Job;
 use rsc_actors::storage::index_cache::Index;
 use rsc_protocol::ErrorCode;
-use rsc_store::confirmed;
+use rsc_store::{StoreError, StreamSettings, confirmed};
 use tokio::time::Instant;
 
 use super::retention::idle_streams::IdleStreams;
@@ -67,7 +67,7 @@ impl Job for RetentionWorker {
 }
 
 async fn pass(data: &Arc<DataOperations>, last_visits: &mut LastVisits, idle: &mut IdleStreams) {
-    let streams = match data.storage.store.all_stream_settings().await {
+    let streams = match readable_settings(data).await {
         Ok(streams) => streams,
         Err(error) => {
             tracing::warn!(%error, "failed to read stream settings");
@@ -120,6 +120,25 @@ async fn pass(data: &Arc<DataOperations>, last_visits: &mut LastVisits, idle: &m
         }
         Err(error) => tracing::warn!(%error, "failed to read the group index for retention"),
     }
+}
+
+/// Reads the settings of all streams. Those that are unreadable become a problem of the stream's groups.
+async fn readable_settings(data: &DataOperations) -> Result<BTreeMap<String, StreamSettings>, StoreError> {
+    let mut readable = BTreeMap::new();
+    let mut unreadable = BTreeMap::new();
+    for (prefix, decoded) in data.storage.store.decode_stream_settings().await? {
+        match decoded {
+            Ok(settings) => {
+                readable.insert(prefix, settings);
+            }
+            Err(error) => {
+                report(&prefix, "trim", Err(CoordinatorError::store(&error)));
+                unreadable.insert(prefix, error.to_string());
+            }
+        }
+    }
+    data.storage.trackers.unreadable_settings.replace(unreadable);
+    Ok(readable)
 }
 
 /// Trims the streams that have waited longest, within [`DEFAULT_RETENTION_READS_PER_PASS`].

@@ -173,7 +173,8 @@ async fn create_locked(admin: &GroupAdmin, plan: &CreatePlan, stream_token: Mute
         Ok(stored) => stored,
         // Retention and deletion cannot run either while the key has another type.
         Err(StoreError::Rejected(error)) if error.code == "WRONGTYPE" => Some(StreamSettings::default()),
-        Err(error) => return Err(failed(error)),
+        // A deployment that repeats its creation must still learn that the group exists.
+        Err(error) => return Err(others.err().unwrap_or_else(|| failed(error))),
     };
     let mut settings = stored.clone().unwrap_or_default();
     if settings.deletion.is_some() {

@@ -79,7 +79,12 @@ impl Health {
         match self.cached_ping().await {
             Err(error @ (StoreError::Misconfigured(_) | StoreError::Rejected(_))) => Some(error),
             Ok(())
-            | Err(StoreError::Unavailable(_) | StoreError::Unexpected(_) | StoreError::WrongType(_)) => None,
+            | Err(
+                StoreError::Unavailable(_)
+                | StoreError::Unexpected(_)
+                | StoreError::WrongType(_)
+                | StoreError::Unreadable(_),
+            ) => None,
         }
     }
 

@@ -372,7 +372,7 @@ intercepted! {
     fn lock_stream(stream_prefix: &str, token: &MutexToken) -> Result<Option<String>, StoreError>;
     fn extend_stream_lock(stream_prefix: &str, token: &MutexToken) -> Result<bool, StoreError>;
     fn unlock_stream(stream_prefix: &str, token: &MutexToken) -> Result<(), StoreError>;
-    fn all_stream_settings() -> Result<BTreeMap<String, StreamSettings>, StoreError>;
+    fn decode_stream_settings() -> Result<rsc_store::DecodedSettings, StoreError>;
     fn stream_settings(prefix: &str) -> Result<Option<StreamSettings>, StoreError>;
     fn set_stream_settings(prefix: &str, settings: Option<&StreamSettings>) -> Result<(), StoreError>;
     fn manifest(prefix: &str) -> Result<Manifest, StoreError>;

@@ -22,7 +22,11 @@ fn jobs_run_only_if_periodic() {
 
         let coordinator = start_with_jobs(settings("b"), &store);
         sleep(coordinator.settings().index_refresh_interval * 5 / 2).await;
-        assert_eq!(store.calls("all_stream_settings"), 3, "a retention pass at once, and in each interval");
+        assert_eq!(
+            store.calls("decode_stream_settings"),
+            3,
+            "a retention pass at once, and in each interval"
+        );
     });
 }
 

@@ -39,6 +39,9 @@ pub enum RedisClientError {
     /// The reply was malformed.
     #[error("unexpected reply from redis: {0}")]
     Unexpected(String),
+    /// A stored value is damaged, or a newer version has written it. The message says which and why.
+    #[error("{0}")]
+    Unreadable(String),
 }
 
 impl RedisClientError {

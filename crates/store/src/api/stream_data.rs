@@ -3,17 +3,20 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use async_trait::async_trait;
-use rsc_protocol::Timestamp;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::ordering::ShardLayout;
 use rsc_protocol::selection::Selection;
 use rsc_protocol::streams::Retention;
+use rsc_protocol::{Timestamp, first_chars};
 use serde::{Deserialize, Serialize};
 
 use crate::api::shard_usage::{AcknowledgedRange, ShardSize};
 use crate::api::stream_reads::{MessagePage, MessageRange};
 use crate::api::trim::{DeliveredPage, Trim, TrimScope};
 use crate::api::types::StoreError;
+
+/// The most characters of a decoding error in a message.
+const MAX_REASON_CHARACTERS: usize = 200;
 
 /// The size of the largest message that the coordinator reads completely, in order to copy it.
 pub const MAX_COPIED_BYTES: usize = 64 << 20;
@@ -279,11 +282,16 @@ impl StreamSettings {
         serde_json::to_string(self).unwrap_or_default()
     }
 
-    /// Ignores damaged settings and those of a newer version, so that they remove no data.
-    pub(crate) fn decode(prefix: &str, json: &[u8]) -> Option<Self> {
-        let settings = serde_json::from_slice(json);
-        settings
-            .inspect_err(|error| tracing::warn!(prefix, %error, "ignoring unreadable stream settings"))
-            .ok()
+    /// Fails for damaged settings and those of a newer version. A part of them could remove too much.
+    pub(crate) fn decode(prefix: &str, json: &[u8]) -> Result<Self, StoreError> {
+        serde_json::from_slice(json).map_err(|error| {
+            // The error can quote a value of any size.
+            let reason = error.to_string();
+            let reason = first_chars(&reason, MAX_REASON_CHARACTERS);
+            StoreError::Unreadable(format!("the settings of stream {prefix} are unreadable ({reason})"))
+        })
     }
 }
+
+/// The settings of each stream by its prefix, or [`StoreError::Unreadable`].
+pub type DecodedSettings = BTreeMap<String, Result<StreamSettings, StoreError>>;

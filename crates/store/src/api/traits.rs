@@ -20,7 +20,7 @@ use crate::api::fences::Fences;
 use crate::api::manifest::Manifest;
 use crate::api::node_memory::RedisNodes;
 use crate::api::pending::PendingMessages;
-use crate::api::stream_data::{StreamData, StreamSettings};
+use crate::api::stream_data::{DecodedSettings, StreamData, StreamSettings};
 use crate::api::stream_reads::{HistoryPage, StreamReads};
 use crate::api::types::{
     AccessCheck, LockResult, MutexToken, ProvisionError, ReadResult, RenewOutcome, ReplicaShortfall,
@@ -212,10 +212,19 @@ pub trait StreamMetadata: Send + Sync + 'static {
     /// Releases the stream mutex if `token` holds it. After an error the mutex expires by its TTL.
     async fn unlock_stream(&self, stream_prefix: &str, token: &MutexToken) -> Result<(), StoreError>;
 
-    /// Returns the settings of every stream that has any, by stream prefix.
-    async fn all_stream_settings(&self) -> Result<BTreeMap<String, StreamSettings>, StoreError>;
+    /// Returns the settings of every stream that has any, or why they are unreadable.
+    async fn decode_stream_settings(&self) -> Result<DecodedSettings, StoreError>;
+
+    /// Returns the settings of every stream that has readable ones, by stream prefix.
+    async fn all_stream_settings(&self) -> Result<BTreeMap<String, StreamSettings>, StoreError> {
+        let decoded = self.decode_stream_settings().await?;
+        Ok(decoded.into_iter().filter_map(|(prefix, settings)| Some((prefix, settings.ok()?))).collect())
+    }
 
     /// Returns the settings of one stream.
+    ///
+    /// # Errors
+    /// [`StoreError::Unreadable`] if they cannot be decoded, so that no caller replaces them.
     async fn stream_settings(&self, prefix: &str) -> Result<Option<StreamSettings>, StoreError>;
 
     /// Replaces or removes the settings of a stream.

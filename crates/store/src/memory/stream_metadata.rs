@@ -8,7 +8,7 @@ use rsc_group_core::RawFields;
 use super::keyspace::Content;
 use super::{MemoryStore, mutex_holder};
 use crate::api::manifest::Manifest;
-use crate::api::stream_data::StreamSettings;
+use crate::api::stream_data::{DecodedSettings, StreamSettings};
 use crate::api::traits::StreamMetadata;
 use crate::api::types::{MutexToken, StoreError};
 
@@ -50,18 +50,17 @@ impl StreamMetadata for MemoryStore {
         self.release_mutex(&self.keys.stream_mutex(stream_prefix), token)
     }
 
-    async fn all_stream_settings(&self) -> Result<BTreeMap<String, StreamSettings>, StoreError> {
+    async fn decode_stream_settings(&self) -> Result<DecodedSettings, StoreError> {
         let mut all = BTreeMap::new();
         for (prefix, json) in self.read_hash(&self.keys.streams()) {
-            if let Some(settings) = StreamSettings::decode(&prefix, &json) {
-                all.insert(prefix, settings);
-            }
+            let settings = StreamSettings::decode(&prefix, &json);
+            all.insert(prefix, settings);
         }
         Ok(all)
     }
 
     async fn stream_settings(&self, prefix: &str) -> Result<Option<StreamSettings>, StoreError> {
-        Ok(self.all_stream_settings().await?.remove(prefix))
+        self.decode_stream_settings().await?.remove(prefix).transpose()
     }
 
     async fn set_stream_settings(

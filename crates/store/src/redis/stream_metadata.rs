@@ -10,7 +10,7 @@ use super::replication::unconfirmed;
 use super::reply::{ScriptReply, bytes, optional, row, text, unexpected};
 use super::scripts::SCRIPTS;
 use crate::api::manifest::Manifest;
-use crate::api::stream_data::StreamSettings;
+use crate::api::stream_data::{DecodedSettings, StreamSettings};
 use crate::api::traits::StreamMetadata;
 use crate::api::types::{MutexToken, StoreError};
 
@@ -39,15 +39,14 @@ impl StreamMetadata for RedisStore {
         self.release_mutex(&self.keys.stream_mutex(stream_prefix), token).await
     }
 
-    async fn all_stream_settings(&self) -> Result<BTreeMap<String, StreamSettings>, StoreError> {
+    async fn decode_stream_settings(&self) -> Result<DecodedSettings, StoreError> {
         let key = self.keys.streams();
         let reply = self.run_command("stream_settings", &key, redis::cmd("HGETALL").arg(&key)).await?;
         let mut all = BTreeMap::new();
         for (prefix, json) in reply.into_map_iter().map_err(|_| unexpected("expected field-value pairs"))? {
             let prefix = text(prefix)?;
-            if let Some(settings) = StreamSettings::decode(&prefix, &bytes(json)?) {
-                all.insert(prefix, settings);
-            }
+            let settings = StreamSettings::decode(&prefix, &bytes(json)?);
+            all.insert(prefix, settings);
         }
         Ok(all)
     }
@@ -57,7 +56,7 @@ impl StreamMetadata for RedisStore {
         let reply =
             self.run_command("stream_settings", &key, redis::cmd("HMGET").arg(&key).arg(prefix)).await;
         let [json] = row(reply?)?;
-        Ok(optional(json, bytes)?.and_then(|json| StreamSettings::decode(prefix, &json)))
+        optional(json, bytes)?.map(|json| StreamSettings::decode(prefix, &json)).transpose()
     }
 
     async fn set_stream_settings(

@@ -171,7 +171,7 @@ async fn write_to<W: Write>(
     };
     let is_metadata = |key: &&String| redis.keys.metadata_hash_tag(key).is_some();
     let keys: BTreeSet<&String> = indexed.iter().chain(scanned.iter().filter(is_metadata)).collect();
-    let settings = redis.store.all_stream_settings().await.unwrap_or_else(|error| {
+    let settings = redis.store.decode_stream_settings().await.unwrap_or_else(|error| {
         warnings.push(Warning::incomplete(format!("retention settings were not saved: {error}")));
         BTreeMap::new()
     });
@@ -179,9 +179,16 @@ async fn write_to<W: Write>(
     for key in keys {
         let is_indexed = indexed.contains(key);
         if let Some(mut group) = read_group(redis, arguments, key, is_indexed, &mut warnings).await? {
-            if let Some(stream) = settings.get(&group.stream_prefix) {
-                group.retention_window_ms = stream.retention_window_ms;
-                group.is_default_retention = stream.is_default_retention;
+            match settings.get(&group.stream_prefix) {
+                Some(Ok(stream)) => {
+                    group.retention_window_ms = stream.retention_window_ms;
+                    group.is_default_retention = stream.is_default_retention;
+                }
+                Some(Err(error)) => {
+                    warnings
+                        .push(Warning::incomplete(format!("retention was not saved with {key}: {error}")));
+                }
+                None => {}
             }
             writer.group(group)?;
         }

@@ -238,7 +238,9 @@ async fn report_connection_error(redis: &RedisContext, error: &StoreError, repor
         StoreError::Unavailable(_) => {
             "start the server, correct redis.urls, or check for a firewall that drops packets"
         }
-        StoreError::Unexpected(_) => "check that redis.urls points to a Redis or Valkey server",
+        StoreError::Unexpected(_) | StoreError::Unreadable(_) => {
+            "check that redis.urls points to a Redis or Valkey server"
+        }
     };
     report.error("connection", urls(redis), error.to_string(), hint);
 }

@@ -1,4 +1,4 @@
-//! Finds deleted and unmanaged consumer groups that hold back retention.
+//! Finds what holds back retention: unreadable settings, and deleted or unmanaged consumer groups.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,8 +23,15 @@ pub(super) async fn check(
     report: &mut Report,
 ) {
     // The other checks report why Redis or these settings cannot be read.
-    let Ok(streams) = budget.run(redis.store.all_stream_settings()).await else { return };
+    let Ok(streams) = budget.run(redis.store.decode_stream_settings()).await else { return };
     for (prefix, settings) in streams {
+        let settings = match settings {
+            Ok(settings) => settings,
+            Err(error) => {
+                report_unreadable(redis, &prefix, &error, report);
+                continue;
+            }
+        };
         let Some(window_ms) = settings.retention_window_ms else { continue };
         // A group that could not be read would look unmanaged.
         if let Some(reason) = found.incomplete_reason() {
@@ -71,6 +78,15 @@ fn may_be_managed(redis: &RedisContext, found: &Inventory, prefix: &str, name: &
     let Ok(group) = GroupKey::new(prefix, name) else { return false };
     found.groups.iter().any(|valid| valid.key == group)
         || found.keys.as_ref().is_none_or(|keys| keys.contains(&redis.keys.metadata(&group)))
+}
+
+fn report_unreadable(redis: &RedisContext, prefix: &str, error: &StoreError, report: &mut Report) {
+    let hint = format!(
+        "run the version that has written them; or remove them with HDEL {} {}, and set rsc retention again",
+        shell_quote(&redis.keys.streams()),
+        shell_quote(prefix)
+    );
+    report.warning("retention", prefix, format!("{error}, so nothing is trimmed"), hint);
 }
 
 fn report_holder(prefix: &str, name: &str, overdue_ms: u64, report: &mut Report) {

@@ -74,6 +74,8 @@ impl Sampler {
         }
         problems.extend(self.memory_problems_of(key));
         problems.extend(self.full_shard_problems(key));
+        let unreadable = self.storage.trackers.unreadable_settings.of(key.stream_prefix());
+        problems.extend(unreadable.as_deref().map(problems::unreadable_settings));
         problems.sort_by_key(|problem| (problem.severity, problem.kind));
         GroupLag {
             stream_prefix: key.stream_prefix().to_owned(),
@@ -160,6 +162,9 @@ impl Sampler {
             _ if !self.full_shard_problems(key).is_empty() => Severity::Error,
             Some(sample) if !sample.problems.is_empty() => Severity::Error,
             Some(sample) if sample.notices.iter().any(|notice| notice.severity == Severity::Warning) => {
+                Severity::Warning
+            }
+            _ if self.storage.trackers.unreadable_settings.of(key.stream_prefix()).is_some() => {
                 Severity::Warning
             }
             _ => Severity::Info,

@@ -14,4 +14,4 @@ mod sampled;
 mod shards;
 
 pub use metadata::{correction, problems, unavailable};
-pub(crate) use sampled::{add_to_sample, dead_letters, stale_sample};
+pub(crate) use sampled::{add_to_sample, dead_letters, stale_sample, unreadable_settings};

@@ -58,3 +58,11 @@ pub(crate) fn stale_sample(age: Duration, error: Option<&str>) -> Problem {
     Problem::new(ProblemKind::SampleStale, Severity::Error, ShardSet::new(), "The sample is stale", detail)
         .with_next_step(step, Action::RunDoctor)
 }
+
+/// Reports that the settings of a group's stream cannot be decoded, for the given `reason`.
+pub(crate) fn unreadable_settings(reason: &str) -> Problem {
+    let title = "The stream's settings are unreadable";
+    let detail = sentence(&format!("{reason}, so this coordinator trims nothing and cannot change them"));
+    Problem::new(ProblemKind::Unavailable, Severity::Warning, ShardSet::new(), title, detail)
+        .with_next_step("Run the version that has written them, or remove them", Action::RunDoctor)
+}
