@@ -2,7 +2,7 @@ SHELL := bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := dev
 .PHONY: help dev example test verify static-checks long-tests lint fix docs redis properties simulate chaos \
-  delivery failover parking soak fuzz bench compare container-test kubernetes-test release-test \
+  delivery upgrade-test failover parking soak fuzz bench compare container-test kubernetes-test release-test \
   clean-machine-test check-macos site verify-step
 
 CARGO ?= cargo
@@ -57,7 +57,7 @@ fix: ## Apply clippy fixes and format the code
 	$(CARGO) clippy --workspace --all-targets --features rsc-python/extension --fix --allow-dirty --allow-staged
 	$(CARGO) fmt --all
 
-docs: ## Regenerate the CLI, metrics and error references
+docs: ## Regenerate the CLI, metrics and error references, and the coordinator's OpenAPI document
 	UPDATE_DOCS=1 $(CARGO) test --locked --workspace --lib --bins page_is_
 
 site: ## Build the documentation site in target/site, and check its links; needs mdBook or micromamba
@@ -86,6 +86,12 @@ delivery: redis ## Account for every message through crashes and random operatio
 	scripts/java build
 	MESSAGES=$(MESSAGES) ROUNDS=$(ROUNDS) $(CARGO) test --locked --release --test client -- \
 	  --ignored --nocapture --test-threads 1 delivery::crashes::long_run delivery::operations::long_run
+
+PREVIOUS_RELEASE ?= 944fe066
+upgrade-test: redis ## Upgrade the previous release under faults, and roll it back; needs the Git history (TEST_SEED)
+	previous=$$(BENCH_PROFILE=release scripts/build-clients $(PREVIOUS_RELEASE)); \
+	  RSC_TEST_PREVIOUS_BINARY=$$previous/rsc $(CARGO) test --locked --workspace --test client -- \
+	  --ignored --nocapture --test-threads 1 with_previous_release::
 
 failover: redis ## Account for every message through failovers on Redis 8.8 and Valkey; needs micromamba
 	scripts/test failover

@@ -56,6 +56,27 @@ jobs:
       - run: scripts/install-tools all
       - run: make ${{ matrix.target }}
 
+  upgrade:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    container:
+      image: rust:1.95.0-bookworm
+      options: --init
+    steps:
+      - uses: actions/checkout@v5.0.0
+        with:
+          persist-credentials: false
+          # The previous release is built from its commit.
+          fetch-depth: 0
+      - uses: mamba-org/setup-micromamba@v3.2.1
+        with:
+          micromamba-version: 2.9.0-0
+          init-shell: none
+      - run: scripts/install-tools all
+      - name: Let Git read a checkout that the runner's user owns
+        run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - run: make upgrade-test
+
   simulation:
     runs-on: ubuntu-24.04
     timeout-minutes: 180

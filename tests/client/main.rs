@@ -34,3 +34,5 @@ mod sidecar;
 mod single_coordinator;
 mod support;
 mod traces;
+#[cfg(target_os = "linux")]
+mod upgrade;

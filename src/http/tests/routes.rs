@@ -233,6 +233,26 @@ async fn openapi_documents_every_operation() {
     check_references(&document, &document);
 }
 
+/// The committed document makes every change to the API visible in a review.
+#[actix_web::test]
+async fn openapi_page_is_current() {
+    let app = init_service(application(state(true))).await;
+    let mut document: Value =
+        call_and_read_body_json(&app, TestRequest::with_uri("/openapi.json").to_request()).await;
+    // A release alone does not change the file.
+    document["info"]["version"] = "v1".into();
+    let served = format!("{document:#}\n");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/reference/coordinator.openapi.json");
+    if std::env::var_os("UPDATE_DOCS").is_some() {
+        std::fs::write(path, &served).unwrap();
+    }
+    assert!(
+        std::fs::read_to_string(path).unwrap() == served,
+        "the API differs from docs/reference/coordinator.openapi.json; run `make docs`, and check the \
+         difference against \"Stay compatible\" in CONTRIBUTING.md"
+    );
+}
+
 /// A mutation that ignored `dryRun` would make a real change. List a new one only once it supports it.
 #[test]
 fn every_mutation_supports_dry_run() {

@@ -8,9 +8,10 @@ use std::time::{Duration, Instant};
 
 use crate::delivery::harness::{
     Consumers, Counters, Deployment, Fault, FaultInjector, Load, MIN_CONSUMERS, Published, Report, Resizer,
-    Resizes, Servers, Status, check, check_journal, unfinished_report,
+    Resizes, Rollout, Servers, Status, check, check_journal, unfinished_report,
 };
-use rsc_testkit::{DaemonBuilder, seed, wait_until};
+use crate::upgrade::previous_release;
+use rsc_testkit::{DaemonBuilder, rsc_path, seed, wait_until};
 use tempfile::NamedTempFile;
 
 /// The members' lease.
@@ -39,6 +40,8 @@ struct Plan {
     has_long_jobs: bool,
     /// The interpreter for Python consumers, if the group is mixed.
     python: Option<String>,
+    /// Whether the run starts with the previous release, upgrades it and rolls it back.
+    has_rollout: bool,
     /// The path of the report, relative to the repository.
     report: Option<&'static str>,
 }
@@ -62,6 +65,7 @@ impl Plan {
             (published.count(Status::Raw) > 0, "a plain XADD in time"),
             (self.retention.is_none() || counters.trimmed > 0, "trimming"),
             (!self.has_long_jobs || consumers.retained_calls() >= MIN_RETAINED, "enough retained jobs"),
+            (!self.has_rollout || published.complete_runs.len() == 2, "producers of both versions"),
         ];
         conditions.into_iter().find(|(holds, _)| !holds).map(|(_, missing)| missing)
     }
@@ -85,8 +89,14 @@ fn timing(daemon: DaemonBuilder) -> DaemonBuilder {
     )
 }
 
+fn timing_of_previous_release(daemon: DaemonBuilder) -> DaemonBuilder {
+    timing(daemon).program(&previous_release())
+}
+
 async fn run(redis: Servers, plan: &Plan) {
-    let mut deployment = Deployment::start_on(redis, 2, 4, timing, plan.arguments).await;
+    let configure = if plan.has_rollout { timing_of_previous_release } else { timing };
+    let mut deployment = Deployment::start_on(redis, 2, 4, configure, plan.arguments).await;
+    let mut rollout = if plan.has_rollout { Some(Rollout::start(&mut deployment).await) } else { None };
     if let Some(interpreter) = &plan.python {
         deployment.consumers.mix_in_python(interpreter.into());
     }
@@ -101,7 +111,10 @@ async fn run(redis: Servers, plan: &Plan) {
     for _ in 0..=MIN_CONSUMERS {
         deployment.consumers.start();
     }
-    let publisher = deployment.publish_with_producers(plan.load, plan.seed).await;
+    let mut publisher = deployment.publish_with_producers(plan.load, plan.seed).await;
+    if plan.has_rollout {
+        deployment.publish_with_commands(&mut publisher, vec![previous_release(), rsc_path()]);
+    }
     let mut injector = FaultInjector::new(plan.seed, Duration::from_millis(LEASE_MS), plan.extra_faults);
     let mut resizer = Resizer::new(&deployment, plan.seed).await;
     loop {
@@ -113,6 +126,8 @@ async fn run(redis: Servers, plan: &Plan) {
             Some("enough messages")
         } else if !injector.is_complete() {
             Some("every kind of fault")
+        } else if rollout.as_ref().is_some_and(|rollout| !rollout.is_complete()) {
+            Some("every step of the rollout")
         } else {
             plan.missing_coverage(&deployment.consumers, &publisher.published(), &resizer.resizes, counters)
         };
@@ -121,6 +136,9 @@ async fn run(redis: Servers, plan: &Plan) {
         // Migrations follow each other for as long as the fault lasts.
         let is_injected = Cell::new(false);
         let injecting = async {
+            if let Some(rollout) = &mut rollout {
+                rollout.advance(&mut deployment).await;
+            }
             injector.inject(&mut deployment).await;
             is_injected.set(true);
         };
@@ -202,6 +220,7 @@ fn short_plan() -> Plan {
         extra_faults: &[],
         has_long_jobs: false,
         python: None,
+        has_rollout: false,
         report: None,
     }
 }
@@ -250,6 +269,16 @@ mod with_python {
             ..short_plan()
         };
         run(Servers::single(), &plan).await;
+    }
+}
+
+mod with_previous_release {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[ignore = "needs the previous release: make upgrade-test"]
+    async fn upgrade_and_rollback_keep_key_order_and_lose_nothing() {
+        run(Servers::single(), &Plan { has_rollout: true, ..short_plan() }).await;
     }
 }
 

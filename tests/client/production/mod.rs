@@ -47,8 +47,8 @@ fn isolate(command: &mut Command) {
     }
 }
 
-fn rsc() -> Command {
-    let mut command = Command::new(rsc_path());
+fn rsc(program: &str) -> Command {
+    let mut command = Command::new(program);
     isolate(&mut command);
     command
 }
@@ -63,6 +63,11 @@ fn run(command: &mut Command) -> String {
 impl Production {
     /// Starts all servers and creates the stream. Their files and logs go to `root`.
     pub(crate) async fn start(root: &Path) -> Self {
+        Self::start_with(root, &rsc_path()).await
+    }
+
+    /// Like [`Self::start`], with the binary `program` for `rsc init` and the coordinators.
+    pub(crate) async fn start_with(root: &Path, program: &str) -> Self {
         let mut production = Production {
             directory: root.join("rsc"),
             redis_ports: [(); 3].map(|()| free_port()),
@@ -72,7 +77,7 @@ impl Production {
             sentinels: Vec::new(),
             coordinators: Vec::new(),
         };
-        production.generate();
+        production.generate(program);
         for index in 0..GUIDE_HOSTS.len() {
             production.redis.push(production.start_redis(root, index));
         }
@@ -80,22 +85,32 @@ impl Production {
         for index in 0..GUIDE_HOSTS.len() {
             production.sentinels.push(production.start_sentinel(root, index));
         }
-        for (index, address) in production.coordinator_addresses().iter().enumerate() {
-            let mut command = rsc();
-            command.args(["serve", "--listen", address, "--config"]).arg(production.path("rsc.toml"));
-            production
-                .coordinators
-                .push(Service::start(command, root.join(format!("coordinator-{index}.log"))));
-            wait_until("the coordinator is ready", async || production.is_ready(index)).await;
+        for index in 0..production.coordinator_ports.len() {
+            production.coordinators.push(production.start_coordinator(root, index, program).await);
         }
         let shards = guide::number_after("--shards ").to_string();
         production.operate(&["create", STREAM, GROUP, "--shards", &shards]);
         production
     }
 
-    fn generate(&self) {
+    /// Stops a coordinator gracefully, and starts the binary `program` at its address.
+    pub(crate) async fn replace_coordinator(&mut self, root: &Path, index: usize, program: &str) {
+        self.coordinators[index].stop().await;
+        self.coordinators[index] = self.start_coordinator(root, index, program).await;
+    }
+
+    async fn start_coordinator(&self, root: &Path, index: usize, program: &str) -> Service {
+        let mut command = rsc(program);
+        let address = &self.coordinator_addresses()[index];
+        command.args(["serve", "--listen", address, "--config"]).arg(self.path("rsc.toml"));
+        let coordinator = Service::start(command, root.join(format!("coordinator-{index}.log")));
+        wait_until("the coordinator is ready", async || self.is_ready(index)).await;
+        coordinator
+    }
+
+    fn generate(&self, program: &str) {
         let init = self.block("--sentinel-master").replace("\\\n", " ");
-        run(rsc().args(init.split_whitespace().skip(1)));
+        run(rsc(program).args(init.split_whitespace().skip(1)));
     }
 
     fn start_redis(&self, root: &Path, index: usize) -> Service {
@@ -134,7 +149,7 @@ impl Production {
         text
     }
 
-    fn path(&self, name: &str) -> PathBuf {
+    pub(crate) fn path(&self, name: &str) -> PathBuf {
         self.directory.join(name)
     }
 
@@ -200,20 +215,33 @@ impl Production {
 
     /// Runs a command as the operator, and returns its output.
     pub(crate) fn operate(&self, arguments: &[&str]) -> String {
-        run(rsc().envs(self.variables("operator.env")).args(arguments))
+        run(self.operator_command(&rsc_path()).args(arguments))
+    }
+
+    /// Returns a command that runs the binary `program` as the operator.
+    pub(crate) fn operator_command(&self, program: &str) -> Command {
+        let mut command = rsc(program);
+        command.envs(self.variables("operator.env"));
+        command
+    }
+
+    /// Returns a command that runs the binary `program` as the administrator of Redis.
+    pub(crate) fn maintenance_command(&self, program: &str) -> Command {
+        let mut command = rsc(program);
+        command.env("RSC_REDIS__USERNAME", "admin").env("RSC_REDIS__PASSWORD", self.admin_password());
+        command
     }
 
     pub(crate) fn is_ready(&self, coordinator: usize) -> bool {
         let url = format!("https://{}", self.coordinator_addresses()[coordinator]);
-        let mut health = rsc();
-        health.envs(self.variables("operator.env")).args(["health", "--coordinator", &url]);
+        let mut health = self.operator_command(&rsc_path());
+        health.args(["health", "--coordinator", &url]);
         health.output().unwrap().status.success()
     }
 
     /// Runs the doctor as the administrator of Redis. Returns its report if it has a complaint.
     pub(crate) fn doctor(&self) -> Result<(), String> {
-        let mut doctor = rsc();
-        doctor.env("RSC_REDIS__USERNAME", "admin").env("RSC_REDIS__PASSWORD", self.admin_password());
+        let mut doctor = self.maintenance_command(&rsc_path());
         let output = doctor.args(["doctor", "--config"]).arg(self.path("rsc.toml")).output().unwrap();
         let report = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
         if report.contains("error: 0, warning: 0,") { Ok(()) } else { Err(report) }

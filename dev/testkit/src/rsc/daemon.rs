@@ -15,6 +15,7 @@ use crate::wait::{wait_until, wait_until_blocking};
 
 /// The arguments and environment of a [`Daemon`].
 pub struct DaemonBuilder {
+    program: String,
     arguments: Vec<String>,
     environment: Vec<(String, String)>,
     /// Contents of the configuration file. Without one, the daemon runs with `--insecure`.
@@ -27,6 +28,12 @@ impl DaemonBuilder {
     /// Enables authentication and uses `file` as the contents of the configuration file.
     pub fn secure(mut self, file: &str) -> Self {
         self.file = Some(file.to_owned());
+        self
+    }
+
+    /// Runs another `rsc` binary, such as that of the previous release.
+    pub fn program(mut self, path: &str) -> Self {
+        path.clone_into(&mut self.program);
         self
     }
 
@@ -101,7 +108,7 @@ impl DaemonBuilder {
     pub fn start(self) -> Daemon {
         let directory = tempfile::tempdir().unwrap();
         let log = directory.path().join("log");
-        let mut command = isolated(&rsc_path());
+        let mut command = isolated(&self.program);
         command.args(["serve", "--listen", &format!("127.0.0.1:{}", self.port)]);
         match &self.file {
             None => command.arg("--insecure"),
@@ -140,7 +147,14 @@ impl Daemon {
     /// Configures a daemon with the given `rsc serve` arguments.
     pub fn builder(arguments: &[&str]) -> DaemonBuilder {
         let arguments = arguments.iter().map(|&argument| argument.to_owned()).collect();
-        DaemonBuilder { arguments, environment: Vec::new(), file: None, own_redis: None, port: 0 }
+        DaemonBuilder {
+            program: rsc_path(),
+            arguments,
+            environment: Vec::new(),
+            file: None,
+            own_redis: None,
+            port: 0,
+        }
     }
 
     /// Configures a daemon with the in-memory store, which has no messages.

@@ -35,6 +35,8 @@ pub(crate) struct Consumers {
     handled: Arc<AtomicU64>,
     started: usize,
     directory: TempDir,
+    /// The `rsc` binaries between which new consumers alternate.
+    programs: Vec<String>,
     /// An interpreter that has the Python package, if the group is mixed.
     python: Option<PathBuf>,
     /// Whether every second consumer is a Java program.
@@ -55,6 +57,7 @@ impl Consumers {
             handled: Arc::default(),
             started: 0,
             directory: tempfile::tempdir().unwrap(),
+            programs: vec![rsc_path()],
             python: None,
             has_java: false,
             journal: None,
@@ -65,6 +68,11 @@ impl Consumers {
     /// Replaces the extra arguments for the consumers that start from now on.
     pub(crate) fn set_arguments(&mut self, arguments: &[&str]) {
         self.config.arguments = arguments.iter().map(|&argument| argument.to_owned()).collect();
+    }
+
+    /// Makes new consumers alternate between these `rsc` binaries.
+    pub(super) fn set_programs(&mut self, programs: Vec<String>) {
+        self.programs = programs;
     }
 
     /// Makes new consumers alternate between Rust, synchronous Python and asyncio.
@@ -120,7 +128,7 @@ impl Consumers {
             return java_worker("DeliveryWorker");
         }
         let (Some(python), api @ 1..) = (&self.python, self.started % 3) else {
-            return Command::new(rsc_path());
+            return Command::new(&self.programs[self.started % self.programs.len()]);
         };
         python_consumer(python, if api == 1 { "sync" } else { "async" })
     }

@@ -13,7 +13,7 @@ const FORBIDDEN_LOG_MESSAGES: [&str; 3] = ["invariants do not hold", "panicked",
 /// The user of the consumers and library producers.
 pub(super) const MEMBER: &str = "app";
 pub(super) const PASSWORD: &str = "secret";
-const ADMIN: &str = "admin";
+pub(super) const ADMIN: &str = "admin";
 
 /// Counters from `/metrics`.
 #[derive(Clone, Copy, Debug, Default)]
@@ -29,6 +29,8 @@ pub(crate) struct Coordinators {
     redis_url: String,
     redis_flags: &'static [&'static str],
     instances: Vec<(Proxy, Daemon)>,
+    /// The `rsc` binary that replaces the configured one, by index.
+    programs: HashMap<usize, String>,
     /// The last counters of every process so far, by process ID.
     counters: HashMap<u32, Counters>,
     log_errors: Vec<String>,
@@ -39,6 +41,7 @@ async fn start(
     configure: fn(DaemonBuilder) -> DaemonBuilder,
     url: &str,
     flags: &'static [&'static str],
+    program: Option<&String>,
 ) -> Daemon {
     let file = format!(
         "[security]
@@ -48,7 +51,10 @@ async fn start(
             {{ username = '{MEMBER}', password = '{PASSWORD}', roles = ['MEMBER'], streams = ['orders'] }},
         ]"
     );
-    let daemon = configure(Daemon::builder(&[&["--redis-url", url], flags].concat()).secure(&file));
+    let mut daemon = configure(Daemon::builder(&[&["--redis-url", url], flags].concat()).secure(&file));
+    if let Some(program) = program {
+        daemon = daemon.program(program);
+    }
     spawn_blocking(move || daemon.start()).await.unwrap()
 }
 
@@ -61,7 +67,7 @@ impl Coordinators {
         let (redis_url, redis_flags) = (redis.url(), redis.flags());
         let mut instances = Vec::new();
         for _ in 0..count {
-            let daemon = start(configure, &redis_url, redis_flags).await;
+            let daemon = start(configure, &redis_url, redis_flags, None).await;
             instances.push((Proxy::start(daemon.port()), daemon));
         }
         Coordinators {
@@ -69,6 +75,7 @@ impl Coordinators {
             redis_url,
             redis_flags,
             instances,
+            programs: HashMap::new(),
             counters: HashMap::new(),
             log_errors: Vec::new(),
             peak_rss_kb: 0,
@@ -126,14 +133,14 @@ impl Coordinators {
 
     /// Reverts [`Self::kill`].
     pub(crate) async fn start_again(&mut self, index: usize) {
-        self.instances[index].1 = start(self.configure, &self.redis_url, self.redis_flags).await;
+        self.instances[index].1 = self.start_daemon(index).await;
         let (proxy, daemon) = &self.instances[index];
         proxy.set_upstream(Some(daemon.port()));
     }
 
     /// Starts a successor, stops the old coordinator gracefully, then switches the address over.
     pub(crate) async fn replace(&mut self, index: usize) {
-        let successor = start(self.configure, &self.redis_url, self.redis_flags).await;
+        let successor = self.start_daemon(index).await;
         let (proxy, leaving) = &mut self.instances[index];
         leaving.terminate();
         wait_until("the replaced coordinator has exited", async || leaving.has_exited()).await;
@@ -141,6 +148,16 @@ impl Coordinators {
         assert_eq!(leaving.wait_for_exit().code(), Some(0), "{}", leaving.log());
         self.inspect(index);
         self.instances[index].1 = successor;
+    }
+
+    /// Like [`Self::replace`], and keeps using the binary `program` for this coordinator.
+    pub(super) async fn replace_with(&mut self, index: usize, program: String) {
+        self.programs.insert(index, program);
+        self.replace(index).await;
+    }
+
+    async fn start_daemon(&self, index: usize) -> Daemon {
+        start(self.configure, &self.redis_url, self.redis_flags, self.programs.get(&index)).await
     }
 
     /// Returns the log lines of all processes that indicate a bug.

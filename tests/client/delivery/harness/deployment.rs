@@ -1,5 +1,6 @@
 //! The system under test.
 
+use std::process::Command;
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
@@ -10,13 +11,13 @@ use serde_json::json;
 use tokio::sync::watch;
 
 use super::consumers::{ConsumerConfig, Consumers};
-use super::coordinators::{Coordinators, MEMBER, PASSWORD};
+use super::coordinators::{ADMIN, Coordinators, MEMBER, PASSWORD};
 use super::link::Link;
-use super::producers;
 use super::publisher::{Load, Publisher};
 use super::raw_producer::RawProducer;
 use super::servers::Servers;
 use super::shards::Shards;
+use super::{command_producer, producers};
 use rsc_testkit::{DaemonBuilder, Stream};
 
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2 * 60);
@@ -115,6 +116,34 @@ impl Deployment {
         let mut publisher = self.publish(load).await;
         producers::start(self, &mut publisher, KEYS_PER_TASK, seed).await;
         publisher
+    }
+
+    /// Also publishes through `rsc produce` processes, which alternate between `programs`.
+    pub(crate) fn publish_with_commands(&self, publisher: &mut Publisher, programs: Vec<String>) {
+        let variables = self.variables();
+        let mut programs = programs.into_iter().cycle();
+        let commands = move || {
+            let mut command = Command::new(programs.next().unwrap());
+            command.envs(variables.clone());
+            command
+        };
+        publisher.spawn(|ledger| command_producer::run(commands, ledger));
+    }
+
+    /// Returns a command that runs the `rsc` binary `program` as the administrator. Redis must be one server.
+    pub(super) fn command(&self, program: &str) -> Command {
+        let mut command = Command::new(program);
+        command.envs(self.variables());
+        command
+    }
+
+    fn variables(&self) -> [(&'static str, String); 4] {
+        [
+            ("RSC_COORDINATOR", self.coordinators.urls().join(",")),
+            ("RSC_REDIS_URL", self.redis.url()),
+            ("RSC_USER", ADMIN.to_owned()),
+            ("RSC_PASSWORD", PASSWORD.to_owned()),
+        ]
     }
 
     /// Waits until Redis shows every message as delivered and acknowledged.

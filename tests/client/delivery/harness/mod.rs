@@ -6,6 +6,7 @@
 
 mod application;
 mod check;
+mod command_producer;
 mod consumer_process;
 mod consumers;
 mod coordinators;
@@ -23,6 +24,7 @@ mod publisher;
 mod raw_producer;
 mod report;
 mod resizer;
+mod rollout;
 mod servers;
 mod shards;
 mod steps;
@@ -42,5 +44,6 @@ pub(crate) use deployment::Deployment;
 pub(crate) use faults::{Fault, FaultInjector, MIN_CONSUMERS};
 pub(crate) use operator::Operator;
 pub(crate) use resizer::{Resizer, Resizes};
+pub(crate) use rollout::Rollout;
 pub(crate) use servers::Servers;
 pub(crate) use steps::{Operations, draw_round};

@@ -1,5 +1,6 @@
 //! Numbers and paces the messages of all publishing tasks, and tracks the result of each.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -64,6 +65,8 @@ pub(crate) struct Published {
     pub(crate) handoffs: u64,
     /// The handoffs to a producer that still had an older shard count.
     pub(crate) stale_handoffs: u64,
+    /// How many `rsc produce` processes published all of their messages, by program.
+    pub(crate) complete_runs: BTreeMap<String, usize>,
     /// The publish errors that no injected fault explains.
     pub(crate) errors: Vec<String>,
 }

@@ -1,0 +1,164 @@
+//! Upgrades a deployment of the previous release step by step, and rolls it back.
+//!
+//! The coordinators change first in both directions, so each version's consumers meet the other's
+//! coordinators. A second stream is full meanwhile, so each version also clears the other's marks.
+
+use std::collections::BTreeSet;
+
+use rsc_testkit::{DEADLINE, Stream, rsc_path, wait_until};
+
+use super::deployment::Deployment;
+use crate::upgrade::{output_of, previous_release, run_read_only_commands, sequences_by_key};
+
+/// The stream that has no consumer until [`Step::Drain`].
+const FLOOD: &str = "flood";
+/// Its backlog is so large that a tenth of it has room for the other stream.
+const FLOOD_MESSAGES: &str = "4000";
+const FLOOD_MESSAGE_BYTES: &str = "16000";
+const FAULTS_PER_STEP: usize = 2;
+
+#[derive(Clone, Copy, Debug)]
+enum Version {
+    Old,
+    New,
+}
+
+impl Version {
+    fn program(self) -> String {
+        match self {
+            Version::Old => previous_release(),
+            Version::New => rsc_path(),
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Step {
+    /// Replaces the coordinator with this index.
+    Coordinator(usize, Version),
+    /// Replaces every consumer. They alternate between these versions.
+    Consumers(&'static [Version]),
+    /// Fills Redis with a backlog, until its shards are full.
+    Fill,
+    /// Consumes that backlog, until publishing resumes.
+    Drain,
+}
+
+const STEPS: [Step; 12] = [
+    Step::Fill,
+    Step::Coordinator(0, Version::New),
+    Step::Coordinator(1, Version::New),
+    Step::Drain,
+    Step::Consumers(&[Version::Old, Version::New]),
+    Step::Consumers(&[Version::New]),
+    Step::Fill,
+    Step::Coordinator(0, Version::Old),
+    Step::Coordinator(1, Version::Old),
+    Step::Drain,
+    Step::Consumers(&[Version::Old, Version::New]),
+    Step::Consumers(&[Version::Old]),
+];
+
+pub(crate) struct Rollout {
+    /// The number of calls of [`Self::advance`].
+    calls: usize,
+    /// The `--log` output for the messages of [`FLOOD`] since it was last drained.
+    published: Vec<u8>,
+}
+
+impl Rollout {
+    /// Prepares a deployment that has coordinators of the previous release, and no consumers yet.
+    pub(crate) async fn start(deployment: &mut Deployment) -> Self {
+        deployment.consumers.set_programs(vec![previous_release()]);
+        Stream::create(&deployment.stream.api, FLOOD, 2, &["g"]).await;
+        Rollout { calls: 0, published: Vec::new() }
+    }
+
+    pub(crate) fn is_complete(&self) -> bool {
+        self.calls >= STEPS.len() * FAULTS_PER_STEP
+    }
+
+    /// Takes the next step if it is due, and then runs both versions' commands. Call it before each fault.
+    pub(crate) async fn advance(&mut self, deployment: &mut Deployment) {
+        let is_due = self.calls.is_multiple_of(FAULTS_PER_STEP);
+        let step = STEPS.get(self.calls / FAULTS_PER_STEP).filter(|_| is_due);
+        self.calls += 1;
+        let Some(step) = step else { return };
+        println!("rollout: {step:?}");
+        match *step {
+            Step::Coordinator(index, version) => {
+                deployment.coordinators.replace_with(index, version.program()).await;
+            }
+            Step::Consumers(versions) => replace_consumers(deployment, versions).await,
+            Step::Fill => self.fill(deployment).await,
+            Step::Drain => self.drain(deployment).await,
+        }
+        for version in [Version::Old, Version::New] {
+            run_read_only_commands(|| deployment.command(&version.program()), "orders", "g").await;
+        }
+    }
+
+    async fn fill(&mut self, deployment: &Deployment) {
+        let redis = deployment.redis.nodes()[0];
+        redis.exec(&["CONFIG", "SET", "maxmemory", "64gb"]);
+        let flags = ["--count", FLOOD_MESSAGES, "--size", FLOOD_MESSAGE_BYTES, "--batch", "100"];
+        assert_eq!(self.publish(deployment, Version::Old, &flags).await, Ok(()));
+        // Every version marks shards at 90%, and Redis itself refuses nothing yet.
+        let maxmemory = deployment.redis.statistic("used_memory") * 10 / 9;
+        redis.exec(&["CONFIG", "SET", "maxmemory", &maxmemory.to_string()]);
+        for version in [Version::Old, Version::New] {
+            wait_until("the backlog's shard is full", async || {
+                let result = self.publish(deployment, version, &["--count", "1"]).await;
+                result.is_err_and(|error| error.contains("backlog"))
+            })
+            .await;
+        }
+    }
+
+    async fn drain(&mut self, deployment: &Deployment) {
+        let published = sequences_by_key(&std::mem::take(&mut self.published), "published");
+        let count = published.values().flatten().count();
+        let mut consume = deployment.command(&rsc_path());
+        consume.args(["consume", FLOOD, "g", "--log", "-", "--count", &count.to_string()]);
+        let consumed = tokio::time::timeout(DEADLINE, output_of(consume)).await;
+        let mut handled = sequences_by_key(&consumed.expect("messages are lost").stdout, "handled");
+        // A consumer that loses its short lease repeats messages.
+        for sequences in handled.values_mut() {
+            let mut seen = BTreeSet::new();
+            sequences.retain(|sequence| seen.insert(*sequence));
+        }
+        assert_eq!(handled, published);
+        for version in [Version::Old, Version::New] {
+            wait_until("publishing resumes", async || {
+                self.publish(deployment, version, &["--count", "1"]).await.is_ok()
+            })
+            .await;
+        }
+    }
+
+    /// Publishes to [`FLOOD`]. The error is the standard error of `rsc produce`.
+    async fn publish(
+        &mut self,
+        deployment: &Deployment,
+        version: Version,
+        flags: &[&str],
+    ) -> Result<(), String> {
+        let first_sequence = self.published.iter().filter(|byte| **byte == b'\n').count();
+        let mut produce = deployment.command(&version.program());
+        produce.args(["produce", FLOOD, "--log", "-", "--first-sequence", &first_sequence.to_string()]);
+        produce.args(flags);
+        let output = output_of(produce).await;
+        self.published.extend(output.stdout);
+        if output.status.success() { Ok(()) } else { Err(String::from_utf8(output.stderr).unwrap()) }
+    }
+}
+
+async fn replace_consumers(deployment: &mut Deployment, versions: &[Version]) {
+    let consumers = &mut deployment.consumers;
+    consumers.set_programs(versions.iter().map(|version| version.program()).collect());
+    for _ in 0..consumers.len() {
+        consumers.start();
+        // Index 0 is the oldest process.
+        consumers.stop(0).await;
+    }
+}
