@@ -42,7 +42,7 @@ pub(crate) async fn run_read_only_commands(rsc: impl Fn() -> Command, stream: &s
         "migrations STREAM",
         "retention STREAM",
         "tail STREAM",
-        "tail STREAM GROUP --key key-0",
+        "tail STREAM GROUP --key key-0 --since 2s",
         "dlq list STREAM GROUP",
     ];
     for arguments in commands.map(|command| command.replace("STREAM", stream).replace("GROUP", group)) {
