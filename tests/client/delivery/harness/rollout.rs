@@ -4,17 +4,22 @@
 //! coordinators. A second stream is full meanwhile, so each version also clears the other's marks.
 
 use std::collections::BTreeSet;
+use std::fs;
+use std::time::Duration;
 
-use rsc_testkit::{DEADLINE, Stream, rsc_path, wait_until};
+use rsc_testkit::{ChildGuard, Stream, rsc_path, wait_until};
+use rustix::process::Signal;
+use tempfile::NamedTempFile;
+use tokio::time::sleep;
 
 use super::deployment::Deployment;
-use crate::upgrade::{output_of, previous_release, run_read_only_commands, sequences_by_key};
+use crate::upgrade::{SequencesByKey, output_of, previous_release, run_read_only_commands, sequences_by_key};
 
 /// The stream that has no consumer until [`Step::Drain`].
 const FLOOD: &str = "flood";
-/// Its backlog is so large that a tenth of it has room for the other stream.
-const FLOOD_MESSAGES: &str = "4000";
-const FLOOD_MESSAGE_BYTES: &str = "16000";
+/// The memory that Redis uses with that backlog. A tenth of it is enough for the other stream.
+const FILLED_BYTES: u64 = 48 << 20;
+const LOG_POLL_INTERVAL: Duration = Duration::from_millis(250);
 const FAULTS_PER_STEP: usize = 2;
 
 #[derive(Clone, Copy, Debug)]
@@ -62,8 +67,10 @@ const STEPS: [Step; 12] = [
 pub(crate) struct Rollout {
     /// The number of calls of [`Self::advance`].
     calls: usize,
-    /// The `--log` output for the messages of [`FLOOD`] since it was last drained.
+    /// The `--log` output for the messages of [`FLOOD`].
     published: Vec<u8>,
+    /// The `--log` file of all of its consumers.
+    consumer_log: NamedTempFile,
 }
 
 impl Rollout {
@@ -71,7 +78,7 @@ impl Rollout {
     pub(crate) async fn start(deployment: &mut Deployment) -> Self {
         deployment.consumers.set_programs(vec![previous_release()]);
         Stream::create(&deployment.stream.api, FLOOD, 2, &["g"]).await;
-        Rollout { calls: 0, published: Vec::new() }
+        Rollout { calls: 0, published: Vec::new(), consumer_log: NamedTempFile::new().unwrap() }
     }
 
     pub(crate) fn is_complete(&self) -> bool {
@@ -101,8 +108,14 @@ impl Rollout {
     async fn fill(&mut self, deployment: &Deployment) {
         let redis = deployment.redis.nodes()[0];
         redis.exec(&["CONFIG", "SET", "maxmemory", "64gb"]);
-        let flags = ["--count", FLOOD_MESSAGES, "--size", FLOOD_MESSAGE_BYTES, "--batch", "100"];
-        assert_eq!(self.publish(deployment, Version::Old, &flags).await, Ok(()));
+        // In small parts, because the coordinators' timeouts are short.
+        let flags = ["--count", "250", "--size", "16000", "--batch", "10"];
+        while deployment.redis.statistic("used_memory") < FILLED_BYTES {
+            wait_until("the backlog grows", async || {
+                self.publish(deployment, Version::Old, &flags).await.is_ok()
+            })
+            .await;
+        }
         // Every version marks shards at 90%, and Redis itself refuses nothing yet.
         let maxmemory = deployment.redis.statistic("used_memory") * 10 / 9;
         redis.exec(&["CONFIG", "SET", "maxmemory", &maxmemory.to_string()]);
@@ -116,18 +129,24 @@ impl Rollout {
     }
 
     async fn drain(&mut self, deployment: &Deployment) {
-        let published = sequences_by_key(&std::mem::take(&mut self.published), "published");
-        let count = published.values().flatten().count();
-        let mut consume = deployment.command(&rsc_path());
-        consume.args(["consume", FLOOD, "g", "--log", "-", "--count", &count.to_string()]);
-        let consumed = tokio::time::timeout(DEADLINE, output_of(consume)).await;
-        let mut handled = sequences_by_key(&consumed.expect("messages are lost").stdout, "handled");
-        // A consumer that loses its short lease repeats messages.
-        for sequences in handled.values_mut() {
-            let mut seen = BTreeSet::new();
-            sequences.retain(|sequence| seen.insert(*sequence));
+        let published = sequences_by_key(&self.published, "published");
+        let mut command = deployment.command(&rsc_path());
+        command.args(["consume", FLOOD, "g", "--read-ahead", "16", "--log-filter", "error", "--log"]);
+        let mut consumer = ChildGuard::new(command.arg(self.consumer_log.path()).spawn().unwrap());
+        let count = |messages: &SequencesByKey| messages.values().flatten().count();
+        let mut handled = SequencesByKey::new();
+        while count(&handled) < count(&published) {
+            let before = count(&handled);
+            wait_until("more of the backlog is handled", async || {
+                sleep(LOG_POLL_INTERVAL).await;
+                handled = first_handled(&fs::read(self.consumer_log.path()).unwrap());
+                count(&handled) > before
+            })
+            .await;
         }
         assert_eq!(handled, published);
+        consumer.signal(Signal::TERM);
+        consumer.wait().await;
         for version in [Version::Old, Version::New] {
             wait_until("publishing resumes", async || {
                 self.publish(deployment, version, &["--count", "1"]).await.is_ok()
@@ -151,6 +170,16 @@ impl Rollout {
         self.published.extend(output.stdout);
         if output.status.success() { Ok(()) } else { Err(String::from_utf8(output.stderr).unwrap()) }
     }
+}
+
+/// Returns the handled messages of a log, without those that a lost lease has repeated.
+fn first_handled(log: &[u8]) -> SequencesByKey {
+    let mut handled = sequences_by_key(log, "handled");
+    let mut seen = BTreeSet::new();
+    for sequences in handled.values_mut() {
+        sequences.retain(|sequence| seen.insert(*sequence));
+    }
+    handled
 }
 
 async fn replace_consumers(deployment: &mut Deployment, versions: &[Version]) {
