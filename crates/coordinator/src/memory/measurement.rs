@@ -89,11 +89,12 @@ pub(super) enum RetentionKind {
 }
 
 impl RetentionKind {
-    fn of(settings: Option<&StreamSettings>) -> Self {
-        match settings.filter(|settings| settings.retention_window_ms.is_some()) {
-            None => RetentionKind::Off,
-            Some(settings) if settings.is_default_retention => RetentionKind::Default,
-            Some(_) => RetentionKind::Window,
+    fn of(settings: Option<&Result<StreamSettings, StoreError>>) -> Self {
+        match settings {
+            None | Some(Ok(StreamSettings { retention_window_ms: None, .. })) => RetentionKind::Off,
+            Some(Ok(settings)) if settings.is_default_retention => RetentionKind::Default,
+            Some(Ok(_)) => RetentionKind::Window,
+            Some(Err(_)) => RetentionKind::Unknown,
         }
     }
 }
@@ -156,7 +157,7 @@ impl Survey<'_> {
         let sizes = self.messages.shard_sizes(&prefixes, due, storage.settings.max_shard_count).await?;
         let reads: Vec<_> = sizes.iter().map(|size| self.shard(size)).collect();
         let usages: Vec<_> = stream::iter(reads).buffered(MAX_CONCURRENT_READS).collect().await;
-        let settings = storage.store.all_stream_settings().await.ok();
+        let settings = storage.store.decode_stream_settings().await.ok();
         for (ShardSize { prefix, shard, .. }, (usage, cost)) in sizes.iter().zip(usages) {
             measured.cost += 1 + cost;
             let Some(node) = self.messages.node_of(&shard_key(prefix, *shard)) else { continue };

@@ -77,6 +77,8 @@ impl Sampler {
             problems.extend(problems::dead_letters(sample));
         }
         problems.extend(self.memory.problems_of(key));
+        let unreadable = self.storage.trackers.unreadable_settings.of(key.stream_prefix());
+        problems.extend(unreadable.as_deref().map(problems::unreadable_settings));
         problems.sort_by_key(|problem| (problem.severity, problem.kind));
         GroupLag {
             stream_prefix: key.stream_prefix().to_owned(),
@@ -162,6 +164,9 @@ impl Sampler {
             _ if self.is_stale(entry) => Severity::Error,
             Some(sample) if !sample.problems.is_empty() => Severity::Error,
             Some(sample) if sample.notices.iter().any(|notice| notice.severity == Severity::Warning) => {
+                Severity::Warning
+            }
+            _ if self.storage.trackers.unreadable_settings.of(key.stream_prefix()).is_some() => {
                 Severity::Warning
             }
             _ => Severity::Info,
