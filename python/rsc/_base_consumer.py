@@ -13,7 +13,7 @@ from . import _checks as check
 from ._checks import Duration, Path
 from ._client import Client
 from ._message import Delivery, Shard, caller, describe, fail, is_crash, pulled
-from ._settings import Credentials, RedisSettings, Urls, connection, native_options
+from ._settings import Credentials, RedisSettings, Urls, connection, hiding_secrets, native_options
 from ._tracing import GroupName
 from .errors import ClosedError, ConfigError, Declined, ForkError
 
@@ -113,6 +113,7 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
 
     _is_async: bool
 
+    @hiding_secrets
     def __init__(
         self,
         stream: str,

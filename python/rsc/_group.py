@@ -9,7 +9,7 @@ from . import _checks as check
 from ._checks import Duration, Path
 from ._fields import Key, encode_key
 from ._message import Message, received
-from ._settings import Credentials, RedisSettings, Urls, connection, native_options
+from ._settings import Credentials, RedisSettings, Urls, connection, hiding_secrets, native_options
 from .errors import ClosedError
 
 
@@ -74,6 +74,7 @@ class Skipped:
 
 
 class BaseGroup:
+    @hiding_secrets
     def __init__(
         self,
         stream: str,

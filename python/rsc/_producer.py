@@ -10,7 +10,7 @@ from ._checks import Duration, Path
 from ._client import Client
 from ._fields import NO_DATA, EncodedFields, Fields, Key, encode_content, encode_data, encode_key
 from ._message import Message
-from ._settings import Credentials, RedisSettings, Urls, connection, native_options
+from ._settings import Credentials, RedisSettings, Urls, connection, hiding_secrets, native_options
 from .errors import BatchPublishError, ForkError, ProducerClosedError, PublishError
 
 _Outcomes: TypeAlias = list[tuple[int, str, str, str] | PublishError]
@@ -56,6 +56,7 @@ class ProducerHealth:
 
 
 class BaseProducer(Client[_native.Producer]):
+    @hiding_secrets
     def __init__(
         self,
         stream: str,

@@ -4,17 +4,42 @@ This module checks their types. The Rust client checks their values, and complet
 environment.
 """
 
+import functools
 import json
 import os
 import re
-from collections.abc import Mapping
-from typing import Literal, Self, TypeAlias
+import traceback
+from collections.abc import Callable, Mapping
+from typing import Literal, ParamSpec, Self, TypeAlias, TypeVar
 
 from . import _checks as check
 from . import _native
 from ._checks import Duration, Path
 
 Urls: TypeAlias = str | list[str] | tuple[str, ...]
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+
+def hiding_secrets(function: Callable[P, R]) -> Callable[P, R]:
+    """Removes the local variables from the traceback of any error that `function` raises.
+
+    Error trackers such as Sentry upload those variables. Use this on each public function that gets
+    a password, a token or a URL, or that reads them from the environment.
+    """
+
+    @functools.wraps(function)
+    def call(*args: P.args, **kwargs: P.kwargs) -> R:
+        try:
+            return function(*args, **kwargs)
+        except BaseException as error:
+            # This frame is still running, so `clear_frames` skips it.
+            del args, kwargs
+            traceback.clear_frames(error.__traceback__)
+            raise
+
+    return call
 
 
 class Credentials:
@@ -34,16 +59,19 @@ class Credentials:
         return credentials
 
     @classmethod
+    @hiding_secrets
     def login(cls, username: str, password: str) -> Self:
         """Logs in for a token, and again after half its lifetime or when it is rejected."""
         return cls._new("login", _user(username, password))
 
     @classmethod
+    @hiding_secrets
     def basic(cls, username: str, password: str) -> Self:
         """Sends the username and password with every request."""
         return cls._new("basic", _user(username, password))
 
     @classmethod
+    @hiding_secrets
     def token(cls, token: str) -> Self:
         """Uses a fixed token. The client fails once it expires."""
         return cls._new("token", check.text("token", token))
@@ -82,6 +110,7 @@ class RedisSettings:
         connect_timeout: Time limit for each step of connecting. Default: 1 s.
     """
 
+    @hiding_secrets
     def __init__(
         self,
         urls: Urls,

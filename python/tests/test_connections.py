@@ -5,6 +5,7 @@ import json
 import os
 import ssl
 import subprocess
+import traceback
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from http.client import HTTPSConnection
@@ -139,6 +140,37 @@ def test_authentication_and_tls(servers: Servers, monkeypatch: pytest.MonkeyPatc
     }
     monkeypatch.setattr(os, "environ", environment() | variables)
     connect_and_exchange()
+
+
+SECRET = "hunter2"
+
+
+@pytest.mark.parametrize(
+    "construct",
+    [
+        lambda: rsc.Producer("orders"),
+        lambda: rsc.AsyncProducer("orders", redis=f"redis://:{SECRET}@a", publish_timeout=-1),
+        lambda: rsc.Consumer("orders", "g", redis=rsc.RedisSettings("redis://a", password=SECRET)),
+        lambda: rsc.AsyncConsumer("orders", "g", credentials=rsc.Credentials.login("app", SECRET)),
+        lambda: rsc.Group("orders", "g", coordinator=f"ftp://app:{SECRET}@a"),
+        lambda: rsc.RedisSettings("redis://a", password=SECRET, database=-1),
+        lambda: rsc.Credentials.login("\ud800", SECRET),
+        lambda: rsc.Credentials.basic("\ud800", SECRET),
+        lambda: rsc.Credentials.token(f"{SECRET}\ud800"),
+    ],
+)
+def test_traceback_of_a_config_error_has_no_secret_in_its_locals(
+    construct: Callable[[], object], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("RSC_COORDINATOR", "not a URL")
+    monkeypatch.setenv("RSC_PASSWORD", SECRET)
+    monkeypatch.setenv("RSC_REDIS_PASSWORD", SECRET)
+
+    with pytest.raises(rsc.ConfigError) as raised:
+        construct()
+
+    report = traceback.TracebackException.from_exception(raised.value, capture_locals=True)
+    assert SECRET not in "".join(report.format())
 
 
 def test_stops_while_waiting_for_redis(caplog: pytest.LogCaptureFixture) -> None:
