@@ -187,6 +187,7 @@ test("the chat guide waits for a pause, but not beyond its deadline", async () =
   assert.throws(() => waitForPause(withAges(3_000, 0)), Declined);
   assert.doesNotThrow(() => waitForPause(withAges(3_000, 2_000)));
   assert.doesNotThrow(() => waitForPause(withAges(10_000, 0)));
+  assert.doesNotThrow(() => waitForPause(withAges(-8 * 3_600_000)));
 });
 
 test("the failures guide gives up, postpones and retries", async (context) => {

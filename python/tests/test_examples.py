@@ -298,6 +298,7 @@ def test_chat_guide_waits_no_longer_than_its_deadline() -> None:
     newest = rsc.Message("alice", "still typing", published_at=now)
 
     guide["wait_for_pause"]([oldest, newest])  # does not decline
+    guide["wait_for_pause"]([rsc.Message("alice", "hi", published_at=now + timedelta(hours=8))])
 
 
 def test_timers_guide_moves_and_cancels_timers_after_a_deploy(
