@@ -10,6 +10,8 @@ use std::time::Duration;
 use figment::error::{Error as FigmentError, Kind};
 use figment::value::{Dict, Map, Value};
 use figment::{Figment, Metadata, Profile, Provider};
+use rsc_client::NameStyle;
+use rsc_client::connection::{Caller, Connection, ConnectionOptions, RedisOptions, Variables};
 use rsc_redis::{Setting, split_urls};
 
 use super::error::{Origin, one_line};
@@ -67,11 +69,8 @@ pub(crate) fn load(sources: &Sources) -> Result<LoadedConfig, ConfigError> {
     for (name, value) in environment {
         layers.extend(environment_layer(&base, name, value)?);
     }
-    // The clients' variables apply together or not at all, so their password goes only to their URL.
+    // The clients' variables would otherwise override the coordinator's own account.
     let names_redis = layers.iter().skip(1).any(|layer| Figment::from(layer).contains("redis.urls"));
-    if !names_redis && !flag_names_other_redis(sources) {
-        layers.splice(first_variable..first_variable, client_layers(&base, &sources.environment)?);
-    }
     // Nothing overrides flags, so extracting the merged result also validates them.
     layers.extend(
         sources
@@ -79,6 +78,16 @@ pub(crate) fn load(sources: &Sources) -> Result<LoadedConfig, ConfigError> {
             .iter()
             .map(|flag| Layer::for_key(Origin::Flag(flag.name), flag.key, flag.value.clone())),
     );
+    if !names_redis {
+        // With their URL, the clients' variables override the file. Without it, they only complete the file.
+        let has_url = sources
+            .environment
+            .iter()
+            .any(|(name, value)| name == Setting::URLS_VARIABLE && !value.is_empty());
+        let position = if has_url { first_variable } else { 1 };
+        let variables = client_layers(&base, &layers[position..], &sources.environment)?;
+        layers.splice(position..position, variables);
+    }
 
     let merged = layers.iter().skip(1).fold(base, |merged, layer| merged.merge(layer));
     let mut config: Config =
@@ -236,31 +245,39 @@ fn environment_layer(base: &Figment, name: OsString, value: OsString) -> Result<
     parse_environment_value(base, key, &origin, &text).map(Some)
 }
 
-/// Returns whether `--redis-url` names a server that `RSC_REDIS_URL` does not.
-fn flag_names_other_redis(sources: &Sources) -> bool {
-    let value = sources.environment.iter().find(|(name, _)| name == Setting::URLS_VARIABLE);
-    let client_urls = value.and_then(|(_, value)| value.to_str()).map(split_urls).unwrap_or_default();
-    let flag = sources.flags.iter().find(|flag| flag.key == "redis.urls");
-    let flag_urls = flag.and_then(|flag| flag.value.deserialize::<Vec<String>>().ok());
-    flag_urls.is_some_and(|urls| urls.iter().any(|url| !client_urls.contains(url)))
-}
-
-/// Builds a layer for each of the clients' Redis variables, or none unless `RSC_REDIS_URL` is set.
-fn client_layers(base: &Figment, environment: &[(OsString, OsString)]) -> Result<Vec<Layer>, ConfigError> {
-    let value_of = |variable: &str| {
-        environment.iter().find(|(name, value)| name == variable && !value.is_empty()).map(|(_, value)| value)
+/// Builds a layer for each of the clients' Redis variables that a command would use.
+///
+/// The `overriding` layers take the place of that command's flags.
+fn client_layers(
+    base: &Figment,
+    overriding: &[Layer],
+    environment: &[(OsString, OsString)],
+) -> Result<Vec<Layer>, ConfigError> {
+    let overrides = overriding.iter().fold(Figment::new(), |merged, layer| merged.merge(layer));
+    let redis = RedisOptions {
+        urls: overrides.extract_inner(Setting::Urls.config_key()).ok(),
+        password: overrides.extract_inner(Setting::Password.config_key()).ok(),
+        password_file: overrides.extract_inner(Setting::PasswordFile.config_key()).ok(),
+        ..RedisOptions::default()
+    };
+    let variables =
+        environment.iter().map(|(name, value)| (name.to_string_lossy().into_owned(), value.clone()));
+    let connection = Connection {
+        options: ConnectionOptions { redis: Some(redis), ..ConnectionOptions::default() },
+        caller: Caller {
+            style: NameStyle::Flags,
+            variables: Variables::Given(variables.collect()),
+            client_name: None,
+        },
     };
     let mut layers = Vec::new();
-    if value_of(Setting::URLS_VARIABLE).is_none() {
-        return Ok(layers);
-    }
     for (setting, variable) in Setting::VARIABLES {
-        let Some(value) = value_of(variable) else { continue };
         let key = setting.config_key();
         let origin = Origin::Environment(variable.to_owned());
         let text =
-            value.to_str().ok_or_else(|| ConfigError::key(key, &origin, "the value is not UTF-8 text"))?;
-        let value = if setting == Setting::Urls { Value::from(split_urls(text)) } else { Value::from(text) };
+            connection.redis_variable(setting).map_err(|error| ConfigError::key(key, &origin, error))?;
+        let Some(text) = text else { continue };
+        let value = if setting == Setting::Urls { Value::from(split_urls(&text)) } else { Value::from(text) };
         let layer = Layer::for_key(origin, key, value);
         layer.validate_on(base)?;
         layers.push(layer);

@@ -13,7 +13,7 @@ use rsc_process::logging::LogFormat;
 use rsc_protocol::audit::AuditSink;
 use rsc_protocol::instance::StoreType;
 use rsc_protocol::keys::DEFAULT_KEY_PREFIX;
-use rsc_redis::RedisUrl;
+use rsc_redis::{ConnectionSettings, RedisUrl, SettingNames, TlsSettings};
 use serde::{Deserialize, Serialize};
 
 use super::users::Role;
@@ -143,6 +143,34 @@ impl Default for RedisConfig {
 }
 
 impl RedisConfig {
+    /// Returns the settings of a connection, whose errors name the keys of this section.
+    pub(crate) fn connection(&self) -> ConnectionSettings {
+        ConnectionSettings {
+            mode: match self.mode {
+                RedisMode::Standalone => rsc_redis::RedisMode::Standalone,
+                RedisMode::Cluster => rsc_redis::RedisMode::Cluster,
+                RedisMode::Sentinel => rsc_redis::RedisMode::Sentinel {
+                    master: self.sentinel_master.clone().unwrap_or_default(),
+                },
+            },
+            urls: self.urls.iter().map(|url| url.expose().to_owned()).collect(),
+            username: self.username.clone(),
+            password: self.password.as_ref().map(|password| password.expose().to_owned()),
+            password_file: self.password_file.clone(),
+            tls: TlsSettings {
+                ca_file: self.tls.ca_file.clone(),
+                certificate_file: self.tls.certificate_file.clone(),
+                key_file: self.tls.key_file.clone(),
+                server_name: self.tls.server_name.clone(),
+                insecure: self.tls.insecure,
+            },
+            node_mappings: self.node_mappings.clone(),
+            connect_timeout: self.connect_timeout,
+            names: SettingNames::CONFIG_KEYS,
+            ..ConnectionSettings::new("")
+        }
+    }
+
     /// Returns the number of the database that the URLs select.
     pub(crate) fn database(&self) -> u32 {
         self.urls.iter().find_map(|url| url.database()).unwrap_or(0)
@@ -150,7 +178,7 @@ impl RedisConfig {
 
     /// Returns the ACL username for data nodes, or `None` for Redis's `default` user.
     pub(crate) fn user(&self) -> Option<&str> {
-        let url_user = || self.urls.first().and_then(|url| url.username());
+        let url_user = || self.urls.iter().find_map(|url| url.username());
         // Credentials in a sentinel URL apply only to that sentinel.
         let url_user = if self.mode == RedisMode::Sentinel { None } else { url_user() };
         self.username.as_deref().or(url_user)

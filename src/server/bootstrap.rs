@@ -11,11 +11,9 @@ use rsc_protocol::audit::AuditSink;
 use rsc_protocol::deployment::{DeploymentClaim, DeploymentIdentity};
 use rsc_protocol::instance::StoreType;
 use rsc_protocol::keys::Keys;
-use rsc_store::{
-    AuditTrail, ConnectionSettings, GroupStore, MemoryStore, RedisSettings, RedisStore, TlsSettings,
-};
+use rsc_store::{AuditTrail, ConnectionSettings, GroupStore, MemoryStore, RedisSettings, RedisStore};
 
-use crate::config::{Config, RedisMode};
+use crate::config::Config;
 use crate::server::deployment::Claim;
 use crate::server::tls;
 
@@ -71,30 +69,7 @@ pub(crate) fn check(config: &Config) -> anyhow::Result<()> {
 
 pub(crate) fn redis_settings(config: &Config, keys: Keys, instance_id: &str) -> RedisSettings {
     let redis = &config.redis;
-    let connection = ConnectionSettings {
-        mode: match redis.mode {
-            RedisMode::Standalone => rsc_store::RedisMode::Standalone,
-            RedisMode::Cluster => rsc_store::RedisMode::Cluster,
-            RedisMode::Sentinel => {
-                rsc_store::RedisMode::Sentinel { master: redis.sentinel_master.clone().unwrap_or_default() }
-            }
-        },
-        urls: redis.urls.iter().map(|url| url.expose().to_owned()).collect(),
-        username: redis.username.clone(),
-        password: redis.password.as_ref().map(|password| password.expose().to_owned()),
-        password_file: redis.password_file.clone(),
-        tls: TlsSettings {
-            ca_file: redis.tls.ca_file.clone(),
-            certificate_file: redis.tls.certificate_file.clone(),
-            key_file: redis.tls.key_file.clone(),
-            server_name: redis.tls.server_name.clone(),
-            insecure: redis.tls.insecure,
-        },
-        node_mappings: redis.node_mappings.clone(),
-        client_name: format!("rsc:{instance_id}"),
-        connect_timeout: redis.connect_timeout,
-        ..RedisSettings::new("").connection
-    };
+    let connection = ConnectionSettings { client_name: format!("rsc:{instance_id}"), ..redis.connection() };
     RedisSettings {
         connection,
         keys,

@@ -7,25 +7,23 @@
 //!    address, so that a secret never reaches a server that it was not meant for.
 //! 3. A library uses the default addresses only if it has no connection setting at all. A process that is half
 //!    configured then does not use a local server. A command uses each default whose address is missing.
-//! 4. A TLS setting is refused if every address of its server is plain.
-//! 5. An error names one setting, as the caller has spelled it.
+//! 4. A TLS setting is refused if every address of its server is plain. A password or token is refused if only
+//!    some of the addresses are plain.
+//! 5. An error names one setting, as the caller has spelled it, and a variable that rule 2 has kept from it.
 //!
-//! Nothing here reads a file or connects. The coordinator's own configuration has further layers, and checks of
-//! its own.
+//! Nothing here reads a file or connects. The coordinator's own configuration has further layers, and asks
+//! [`Connection::redis_variable`] for the variables.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use rsc_redis::{
-    ConnectionSettings, InvalidValue, NameStyle, RedisMode, RedisUrl, Setting, SettingNames, TlsSettings,
-    split_urls,
-};
+use rsc_redis::{ConnectionSettings, NameStyle, RedisMode, Setting, SettingNames, TlsSettings, split_urls};
 use serde::Deserialize;
 use url::Url;
 
-use crate::credentials::{self, Credentials};
+use crate::credentials::{self, Credentials, Kind};
 use crate::error::{SettingProblem, StartError};
 use crate::http;
 
@@ -120,12 +118,16 @@ pub enum Variables {
 pub struct CoordinatorSettings {
     /// At least one base URL.
     pub urls: Vec<Url>,
+    /// The option or variable that has set `urls`.
+    urls_name: String,
     /// The credentials, which are anonymous unless an option or a variable has some.
     pub credentials: Credentials,
     /// The PEM file of the trusted CAs.
     pub ca_file: Option<PathBuf>,
     /// The option or variable that has set `ca_file`, or else the option.
     pub(crate) ca_file_name: String,
+    /// Whether `RSC_COORDINATOR_CA_FILE` is set, but belongs to other coordinators.
+    is_ca_variable_ignored: bool,
     pub(crate) style: NameStyle,
     /// Whether a library has no setting at all, and so uses the default addresses.
     pub(crate) is_default: bool,
@@ -148,11 +150,15 @@ impl Variables {
         text.map_err(|_| SettingProblem::NotUtf8.of(name))
     }
 
+    fn has(&self, name: &str) -> bool {
+        !matches!(self.get(name), Ok(None))
+    }
+
     fn has_connection_setting(&self) -> bool {
         let coordinator =
             [COORDINATOR_VARIABLE, CA_FILE_VARIABLE, TOKEN_VARIABLE, USER_VARIABLE, PASSWORD_VARIABLE];
         let redis = Setting::VARIABLES.map(|(_, variable)| variable);
-        coordinator.into_iter().chain(redis).any(|name| !matches!(self.get(name), Ok(None)))
+        coordinator.into_iter().chain(redis).any(|name| self.has(name))
     }
 }
 
@@ -170,7 +176,7 @@ impl Connection {
     /// # Errors
     /// Names the option or variable that is missing or invalid.
     pub fn resolve_coordinator(&self) -> Result<CoordinatorSettings, StartError> {
-        let urls = self.coordinator_urls()?;
+        let Named { name: urls_name, value: urls } = self.coordinator_urls()?;
         let ca_file_option = self.caller.style.option("coordinator_ca_file");
         let ca_file = match (&self.options.coordinator_ca_file, self.coordinator_variable(CA_FILE_VARIABLE)?)
         {
@@ -180,14 +186,23 @@ impl Connection {
         if ca_file.value.is_some() && !http::uses_tls(&urls) {
             return Err(SettingProblem::RequiresHttps.of(ca_file.name));
         }
-        Ok(CoordinatorSettings {
+        let settings = CoordinatorSettings {
             urls,
+            urls_name,
             credentials: self.credentials()?,
             ca_file: ca_file.value,
             ca_file_name: ca_file.name,
+            is_ca_variable_ignored: self.caller.variables.has(CA_FILE_VARIABLE)
+                && !self.coordinator_variables_apply()?,
             style: self.caller.style,
             is_default: !self.is_command() && self.may_use_defaults(),
-        })
+        };
+        let has_plain_password = |url: &Url| url.scheme() == "http" && url.password().is_some();
+        if !matches!(settings.credentials.0, Kind::Anonymous) || settings.urls.iter().any(has_plain_password)
+        {
+            settings.check_before_sending_secret()?;
+        }
+        Ok(settings)
     }
 
     /// Returns the value of one of the coordinator's variables, unless it belongs to other coordinators.
@@ -196,6 +211,31 @@ impl Connection {
     /// Fails if the value is not UTF-8.
     pub fn coordinator_variable(&self, name: &str) -> Result<Option<String>, StartError> {
         if self.coordinator_variables_apply()? { self.caller.variables.get(name) } else { Ok(None) }
+    }
+
+    /// Returns the value of a Redis setting's variable, unless it belongs to another server.
+    ///
+    /// A password or password file in the options overrides both variables, which would otherwise conflict with it.
+    ///
+    /// # Errors
+    /// Fails if the value is not UTF-8.
+    pub fn redis_variable(&self, setting: Setting) -> Result<Option<String>, StartError> {
+        let is_overridden = self.overrides_password_variable(setting);
+        match setting.variable() {
+            Some(name) if !is_overridden && self.redis_variables_apply()? => self.caller.variables.get(name),
+            _ => Ok(None),
+        }
+    }
+
+    fn overrides_password_variable(&self, setting: Setting) -> bool {
+        let has_password = |redis: &RedisOptions| redis.password.is_some() || redis.password_file.is_some();
+        matches!(setting, Setting::Password | Setting::PasswordFile)
+            && self.options.redis.as_ref().is_some_and(has_password)
+    }
+
+    fn redis_variables_apply(&self) -> Result<bool, StartError> {
+        let urls = self.options.redis.as_ref().and_then(|redis| redis.urls.as_deref());
+        Ok(self.options.redis_settings.is_none() && self.variables_apply(urls, Setting::URLS_VARIABLE)?)
     }
 
     fn is_command(&self) -> bool {
@@ -246,7 +286,7 @@ impl Connection {
         }
     }
 
-    fn coordinator_urls(&self) -> Result<Vec<Url>, StartError> {
+    fn coordinator_urls(&self) -> Result<Named<Vec<Url>>, StartError> {
         let option = self.caller.style.option("coordinator");
         let Named { name, value: urls } = match &self.options.coordinator {
             Some(lists) => Named { name: option, value: split_lists(lists) },
@@ -259,7 +299,8 @@ impl Connection {
             return Err(SettingProblem::NoUrl.of(name));
         }
         let parsed: Result<_, _> = urls.iter().map(|url| http::parse_base_url(url)).collect();
-        parsed.map_err(|error| SettingProblem::Url(error).of(name))
+        let value = parsed.map_err(|error| SettingProblem::Url(error).of(&name))?;
+        Ok(Named { name, value })
     }
 
     /// Returns the first credentials of these: the options, `RSC_TOKEN` and `RSC_USER`.
@@ -305,14 +346,21 @@ impl Connection {
         if let Some(name) = &self.caller.client_name {
             settings.client_name.clone_from(name);
         }
-        check_redis_tls(&settings)?;
+        if !self.redis_variables_apply()? {
+            for (setting, variable) in Setting::VARIABLES {
+                if setting != Setting::Urls && self.caller.variables.has(variable) {
+                    settings.names.ignore_variable(setting);
+                }
+            }
+        }
+        settings.check_tls()?;
         Ok(settings)
     }
 
     /// Fills in the options that are not set, and returns the name of each setting.
     fn add_redis_variables(&self, options: &mut RedisOptions) -> Result<SettingNames, StartError> {
         let mut names = SettingNames::new(self.caller.style);
-        if !self.variables_apply(options.urls.as_deref(), Setting::URLS_VARIABLE)? {
+        if !self.redis_variables_apply()? {
             return Ok(names);
         }
         // If the URL is from a variable, a hint about a missing setting names a variable too.
@@ -325,10 +373,11 @@ impl Connection {
         if has_url_variable {
             names.use_variable(Setting::Urls);
         }
-        // Either form of the password overrides both variables, which would otherwise conflict with it.
-        let has_password = options.password.is_some() || options.password_file.is_some();
-        for (setting, variable) in Setting::VARIABLES {
-            let value = self.caller.variables.get(variable)?;
+        for (setting, _) in Setting::VARIABLES {
+            if self.overrides_password_variable(setting) {
+                continue;
+            }
+            let value = self.redis_variable(setting)?;
             let is_named_after_variable = has_url_variable || value.is_some();
             match setting {
                 Setting::Mode if options.mode.is_none() => options.mode = value,
@@ -336,8 +385,8 @@ impl Connection {
                     options.sentinel_master = value
                 }
                 Setting::Username if options.username.is_none() => options.username = value,
-                Setting::Password if !has_password => options.password = value,
-                Setting::PasswordFile if !has_password => options.password_file = value.map(PathBuf::from),
+                Setting::Password => options.password = value,
+                Setting::PasswordFile => options.password_file = value.map(PathBuf::from),
                 Setting::CaFile if options.ca_file.is_none() => options.ca_file = value.map(PathBuf::from),
                 _ => continue,
             }
@@ -350,6 +399,18 @@ impl Connection {
 }
 
 impl CoordinatorSettings {
+    /// Refuses a list of `https://` and `http://` URLs, whose caller evidently expects encryption (rule 4).
+    ///
+    /// # Errors
+    /// Names the option or variable with the list.
+    pub fn check_before_sending_secret(&self) -> Result<(), StartError> {
+        let has_plain_url = self.urls.iter().any(|url| url.scheme() == "http");
+        if has_plain_url && http::uses_tls(&self.urls) {
+            return Err(SettingProblem::MixedSchemes.of(&self.urls_name));
+        }
+        Ok(())
+    }
+
     /// Returns the error for CAs that cannot be loaded.
     #[must_use]
     pub fn ca_file_error(&self, error: rsc_redis::TlsError) -> StartError {
@@ -358,22 +419,17 @@ impl CoordinatorSettings {
 
     /// Returns the settings with which the caller can make the client trust another CA.
     pub(crate) fn trust_settings(&self) -> String {
-        self.style.trust_settings(&self.ca_file_name)
+        let ignored: &[&str] = if self.is_ca_variable_ignored { &[CA_FILE_VARIABLE] } else { &[] };
+        let note = self.style.ignored_note(ignored, COORDINATOR_VARIABLE);
+        format!("{}{note}", self.style.trust_settings(&self.ca_file_name))
     }
 }
 
 impl RedisOptions {
     fn into_settings(self, names: SettingNames) -> Result<ConnectionSettings, StartError> {
         let defaults = ConnectionSettings { names, ..ConnectionSettings::new("") };
-        let mode = match (self.mode.as_deref().unwrap_or("standalone"), self.sentinel_master) {
-            ("standalone", None) => RedisMode::Standalone,
-            ("cluster", None) => RedisMode::Cluster,
-            ("sentinel", Some(master)) if !master.is_empty() => RedisMode::Sentinel { master },
-            ("standalone" | "cluster" | "sentinel", _) => {
-                return Err(defaults.invalid(Setting::SentinelMaster, InvalidValue::SentinelMaster).into());
-            }
-            _ => return Err(defaults.invalid(Setting::Mode, InvalidValue::Mode).into()),
-        };
+        let mode =
+            RedisMode::parse(self.mode.as_deref().unwrap_or("standalone"), self.sentinel_master, names)?;
         Ok(ConnectionSettings {
             mode,
             urls: self.urls.unwrap_or_default(),
@@ -395,28 +451,6 @@ impl RedisOptions {
     }
 }
 
-/// Refuses a TLS setting beside plain URLs, because the caller evidently expects encryption (rule 4).
-fn check_redis_tls(settings: &ConnectionSettings) -> Result<(), StartError> {
-    // An invalid URL gets a more precise error when the client starts.
-    let is_plain = |url: &String| url.parse::<RedisUrl>().is_ok_and(|url| !url.is_tls());
-    if settings.urls.is_empty() || !settings.urls.iter().all(is_plain) {
-        return Ok(());
-    }
-    let TlsSettings { ca_file, certificate_file, key_file, server_name, insecure } = &settings.tls;
-    for (setting, is_set) in [
-        (Setting::CaFile, ca_file.is_some()),
-        (Setting::CertificateFile, certificate_file.is_some()),
-        (Setting::KeyFile, key_file.is_some()),
-        (Setting::ServerName, server_name.is_some()),
-        (Setting::Insecure, *insecure),
-    ] {
-        if is_set {
-            return Err(settings.invalid(setting, InvalidValue::RequiresTls).into());
-        }
-    }
-    Ok(())
-}
-
 /// Ignores differences of spelling, such as a final slash or the default port of HTTPS.
 fn is_same_url(one: &str, other: &str) -> bool {
     let normalize = |text: &str| match Url::parse(text) {
@@ -432,6 +466,7 @@ fn split_lists(lists: &[String]) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
+    use rsc_redis::Hint;
     use serde_json::{Value, json};
 
     use super::*;
@@ -548,8 +583,51 @@ mod tests {
     }
 
     #[test]
-    fn ca_file_needs_only_one_https_address() {
-        let options = json!({ "coordinator": ["http://a", "https://b"], "coordinatorCaFile": "ca" });
-        assert!(connection(NameStyle::Node, options, "").resolve_coordinator().is_ok());
+    fn secret_is_refused_if_only_some_coordinators_use_tls() {
+        let token_file = json!({ "credentials": { "tokenFile": "token" } });
+        for (options, variables, is_refused) in [
+            (json!({}), "COORDINATOR=https://a,http://b USER=app PASSWORD=p", true),
+            (json!({}), "COORDINATOR=http://a,https://b TOKEN=t", true),
+            (token_file, "COORDINATOR=https://a,http://b", true),
+            (json!({}), "COORDINATOR=https://a,http://app:p@b", true),
+            (json!({}), "COORDINATOR=https://app:p@a,http://b", false),
+            (json!({}), "COORDINATOR=https://a,http://b COORDINATOR_CA_FILE=ca", false),
+            (json!({}), "COORDINATOR=http://a,http://b TOKEN=t", false),
+            (json!({}), "COORDINATOR=https://a,https://b TOKEN=t", false),
+        ] {
+            let error = connection(NameStyle::Node, options, variables).resolve_coordinator().err();
+            let expected = is_refused.then(|| SettingProblem::MixedSchemes.of("RSC_COORDINATOR").to_string());
+            assert_eq!(error.map(|error| error.to_string()), expected, "{variables}");
+        }
+    }
+
+    #[test]
+    fn hints_name_the_variables_that_were_ignored() {
+        let hints = |connection: Connection| {
+            let (coordinator, redis) = connection.resolve().unwrap();
+            let ca_file = Hint::Check(&[Setting::CaFile]).render(redis.names);
+            [ca_file, Hint::CREDENTIALS.render(redis.names), coordinator.trust_settings()]
+        };
+        let addresses = json!({ "coordinator": ["https://a"], "redis": { "urls": ["rediss://a"] } });
+        let variables = "COORDINATOR=https://a REDIS_URL=rediss://a COORDINATOR_CA_FILE=ca REDIS_CA_FILE=ca \
+                         REDIS_PASSWORD_FILE=file";
+        let [ca_file, password, coordinator] =
+            hints(connection(NameStyle::Python, addresses.clone(), variables));
+        assert_eq!(
+            ca_file,
+            "check ca_file; RSC_REDIS_CA_FILE was ignored, because the address is from the code, not from \
+             RSC_REDIS_URL"
+        );
+        assert!(password.contains("; RSC_REDIS_PASSWORD_FILE was ignored"), "{password}");
+        assert!(coordinator.contains("; RSC_COORDINATOR_CA_FILE was ignored"), "{coordinator}");
+
+        let mut rust = connection(NameStyle::Rust, json!({}), variables);
+        rust.options.redis_settings = Some("rediss://a".into());
+        assert!(hints(rust)[0].contains("; RSC_REDIS_CA_FILE was ignored"));
+
+        for (options, variables) in [(json!({}), variables), (addresses, "")] {
+            let hints = hints(connection(NameStyle::Python, options, variables));
+            assert!(!hints.concat().contains("ignored"), "{hints:?}");
+        }
     }
 }

@@ -125,6 +125,12 @@ pub enum SettingProblem {
     /// A CA file is set, but the client would not encrypt anything.
     #[error("is for TLS, but no coordinator URL starts with https://")]
     RequiresHttps,
+    /// A password or token is set, and only some of the coordinators' URLs use TLS.
+    #[error(
+        "mixes https:// and http://, so the password or token could be sent in clear text; use https:// in \
+         every URL"
+    )]
+    MixedSchemes,
     /// The coordinator's CA certificates could not be loaded.
     #[error(transparent)]
     Tls(TlsError),

@@ -55,13 +55,39 @@ fn uses_client_variables_only_if_nothing_else_names_redis() {
         load(&Sources { flags: vec![flag], ..environment(&variables) }).unwrap().config.redis.password
     };
     assert_eq!(password_with_flag("redis://b").unwrap().expose(), "007");
+    assert_eq!(password_with_flag("redis://b/").unwrap().expose(), "007");
     assert_eq!(password_with_flag("redis://c"), None);
     assert_eq!(with("RSC_REDIS__URLS", "redis://c").password, None);
     let config = from_file_and("redis.urls = ['redis://c']", environment(&variables)).unwrap();
     assert_eq!(config.redis.password, None);
-    assert_eq!(load_with(&variables[1..]), Config::default());
     let message = load_error(&[("RSC_REDIS_URL", "http://:hunter2@a")]);
     assert!(message.contains("variable RSC_REDIS_URL") && !message.contains("hunter2"), "{message}");
+}
+
+#[test]
+fn applies_client_variables_to_the_url_of_a_flag() {
+    let sources = |url: &str, variables: &[(&str, &str)]| {
+        let flag = Flag { name: "--redis-url", key: "redis.urls", value: vec![url].into() };
+        Sources { flags: vec![flag], ..environment(variables) }
+    };
+    let password = ("RSC_REDIS_PASSWORD", "app");
+    for url in ["redis://a", "redis://:outdated@a"] {
+        assert_eq!(load(&sources(url, &[password])).unwrap().config.redis.password.unwrap().expose(), "app");
+    }
+
+    let error = load(&sources("redis://a", &[("RSC_REDIS_CA_FILE", "ca")])).unwrap_err().to_string();
+    assert!(
+        error.starts_with("redis.tls.ca-file (environment variable RSC_REDIS_CA_FILE): is for TLS"),
+        "{error}"
+    );
+
+    let config = from_file_and("redis.password-file = '/own'", sources("redis://a", &[password])).unwrap();
+    assert_eq!((config.redis.password, config.redis.password_file), (None, Some("/own".into())));
+    let with_url = sources("redis://a", &[password, ("RSC_REDIS_URL", "redis://a")]);
+    assert_eq!(
+        from_file_and("redis.password = 'own'", with_url).unwrap().redis.password.unwrap().expose(),
+        "app"
+    );
 }
 
 #[test]
@@ -183,7 +209,7 @@ fn parses_comma_separated_and_toml_lists() {
     );
     assert!(!bad.contains("hunter2"), "{bad}");
     assert!(load_error(&[("RSC_REDIS__URLS", "")]).contains("not a redis URL"));
-    assert!(load_error(&[("RSC_REDIS__URLS", "[]")]).contains("0 URLs"));
+    assert!(load_error(&[("RSC_REDIS__URLS", "[]")]).contains("at least one URL"));
 }
 
 #[test]

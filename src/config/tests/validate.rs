@@ -314,7 +314,7 @@ fn rejects_invalid_redis_settings() {
         (&cluster, &[("RSC_REDIS__URLS", "redis://a/1")], "redis.urls"),
         (&cluster, &[("RSC_REDIS__URLS", "[]")], "redis.urls"),
         (&cluster, &[("RSC_REDIS__URLS", "redis://a,rediss://b")], "redis.urls"),
-        (&cluster, &[("RSC_REDIS__URLS", "redis://:hunter2@a,redis://b")], "redis.urls"),
+        (&cluster, &[("RSC_REDIS__URLS", "redis://:hunter2@a,redis://:other@b")], "redis.urls"),
         (&cluster, &[("RSC_REDIS__NODE_MAPPINGS", "{ \"a\" = \"b:1\" }")], "redis.node-mappings"),
         (
             &[("RSC_REDIS__URLS", "redis://:hunter2@a")],

@@ -1,7 +1,7 @@
-//! Validates the `[redis]` section.
+//! Validates the `[redis]` section. The rules that clients share are in `rsc_redis`.
 
 use rsc_protocol::instance::StoreType;
-use rsc_redis::RedisUrl;
+use rsc_redis::{Setting, SettingNames, SettingsError};
 
 use super::validator::{ValidationResult, Validator};
 use crate::config::error::Origin;
@@ -12,10 +12,11 @@ const MAX_WAIT_REPLICAS: u64 = 10;
 pub(super) fn check(validator: &Validator<'_>) -> ValidationResult {
     let redis = &validator.config.redis;
     store(validator)?;
-    addresses(validator, redis)?;
-    mode(validator, redis)?;
-    tls(validator, redis)?;
-    login(validator, redis)?;
+    if validator.config.store.store_type == StoreType::Redis {
+        connection(validator, redis)?;
+        node_mappings(validator, redis)?;
+        login(validator, redis)?;
+    }
     validator.within("redis.wait-replicas", redis.wait_replicas, 0, MAX_WAIT_REPLICAS)
 }
 
@@ -41,32 +42,30 @@ fn store(validator: &Validator<'_>) -> ValidationResult {
     Ok(())
 }
 
-fn addresses(validator: &Validator<'_>, redis: &RedisConfig) -> ValidationResult {
-    let count = redis.urls.len();
-    if redis.mode == RedisMode::Standalone && count != 1 {
-        return validator
-            .reject("redis.urls", format!("{count} URLs, but redis.mode standalone takes exactly one"));
-    }
-    if count == 0 {
-        let what =
-            if redis.mode == RedisMode::Cluster { "some nodes of the cluster" } else { "the sentinels" };
-        return validator.reject("redis.urls", format!("is empty; list {what}"));
-    }
-    for (announced, reached) in &redis.node_mappings {
-        for text in [announced, reached] {
-            let parts = text.rsplit_once(':');
-            if !parts.is_some_and(|(host, port)| {
-                !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port > 0)
-            }) {
-                return validator.reject(
-                    "redis.node-mappings",
-                    format!(
-                        "{text:?} is not an address; write \"announced-host:port\" = \"reachable-host:port\""
-                    ),
-                );
-            }
+/// Applies the clients' rules, and adds to an error where its key was set.
+fn connection(validator: &Validator<'_>, redis: &RedisConfig) -> ValidationResult {
+    let mode = rsc_redis::RedisMode::parse(
+        redis.mode.name(),
+        redis.sentinel_master.clone(),
+        SettingNames::CONFIG_KEYS,
+    );
+    let (setting, problem) = match mode.and_then(|_| redis.connection().check_without_files()) {
+        Ok(()) => return Ok(()),
+        Err(SettingsError::Invalid { setting, problem, .. }) => (setting, problem.to_string()),
+        Err(SettingsError::Requires { setting, required, .. }) => {
+            (setting, format!("requires {}", required.config_key()))
         }
-    }
+        Err(SettingsError::Excludes { setting, other, .. }) => {
+            (setting, format!("cannot be combined with {}", other.config_key()))
+        }
+        Err(error @ SettingsError::Thread(_)) => (Setting::Urls, error.to_string()),
+    };
+    let is_in_url =
+        setting == Setting::Database || (setting == Setting::Username && redis.username.is_none());
+    validator.reject(if is_in_url { Setting::Urls } else { setting }.config_key(), problem)
+}
+
+fn node_mappings(validator: &Validator<'_>, redis: &RedisConfig) -> ValidationResult {
     if redis.mode == RedisMode::Standalone && !redis.node_mappings.is_empty() {
         return validator.reject(
             "redis.node-mappings",
@@ -74,50 +73,6 @@ fn addresses(validator: &Validator<'_>, redis: &RedisConfig) -> ValidationResult
         );
     }
     Ok(())
-}
-
-fn mode(validator: &Validator<'_>, redis: &RedisConfig) -> ValidationResult {
-    match (redis.mode, redis.sentinel_master.as_deref()) {
-        (RedisMode::Sentinel, None | Some("")) => {
-            validator.reject("redis.sentinel-master", "is required with redis.mode sentinel")
-        }
-        (RedisMode::Standalone | RedisMode::Cluster, Some(_)) => validator.reject(
-            "redis.sentinel-master",
-            "is only for redis.mode sentinel; remove the key, or set the mode",
-        ),
-        (RedisMode::Cluster, None) => match redis.urls.iter().find_map(|url| url.database()) {
-            Some(database) if database != 0 => validator
-                .reject("redis.urls", format!("database {database}, but a cluster has database 0 only")),
-            _ => Ok(()),
-        },
-        (RedisMode::Sentinel, Some(_)) | (RedisMode::Standalone, None) => Ok(()),
-    }
-}
-
-fn tls(validator: &Validator<'_>, redis: &RedisConfig) -> ValidationResult {
-    let with_tls = redis.urls.iter().filter(|url| url.is_tls()).count();
-    if with_tls != 0 && with_tls != redis.urls.len() {
-        return validator
-            .reject("redis.urls", "mixes redis:// and rediss://; use the same scheme for all URLs");
-    }
-    let tls = &redis.tls;
-    for (key, is_set) in [
-        ("redis.tls.ca-file", tls.ca_file.is_some()),
-        ("redis.tls.certificate-file", tls.certificate_file.is_some()),
-        ("redis.tls.key-file", tls.key_file.is_some()),
-        ("redis.tls.server-name", tls.server_name.is_some()),
-        ("redis.tls.insecure", tls.insecure),
-    ] {
-        if is_set && with_tls == 0 {
-            return validator
-                .reject(key, "is not used without TLS; write rediss:// in redis.urls, or remove the key");
-        }
-    }
-    match (&tls.certificate_file, &tls.key_file) {
-        (Some(_), None) => validator.reject("redis.tls.certificate-file", "needs redis.tls.key-file"),
-        (None, Some(_)) => validator.reject("redis.tls.key-file", "needs redis.tls.certificate-file"),
-        _ => Ok(()),
-    }
 }
 
 fn login(validator: &Validator<'_>, redis: &RedisConfig) -> ValidationResult {
@@ -130,45 +85,29 @@ fn login(validator: &Validator<'_>, redis: &RedisConfig) -> ValidationResult {
         }
     }
     // Credentials in a sentinel URL apply only to that sentinel.
-    let is_shared = redis.mode != RedisMode::Sentinel;
-    conflicts(validator, redis, is_shared)?;
-    let has_password = redis.password.is_some() || redis.password_file.is_some();
-    let missing_password = "has a username but no password; set redis.password or remove the username";
-    let own_user = redis.username.is_some() && !has_password;
-    let url_password = is_shared && redis.urls.first().is_some_and(|url| url.password().is_some());
-    if own_user && !url_password {
-        return validator.reject("redis.username", missing_password);
-    }
-    let lacks_password = |url: &RedisUrl| url.username().is_some() && url.password().is_none();
-    if redis.urls.iter().any(lacks_password) && !(is_shared && has_password) {
-        return validator.reject("redis.urls", missing_password);
-    }
-    Ok(())
+    if redis.mode == RedisMode::Sentinel { Ok(()) } else { conflicts(validator, redis) }
 }
 
 /// Rejects a username or password that is set more than once with different values.
-fn conflicts(validator: &Validator<'_>, redis: &RedisConfig, is_shared: bool) -> ValidationResult {
+///
+/// One of the clients' variables overrides the URL instead, as it does for them.
+fn conflicts(validator: &Validator<'_>, redis: &RedisConfig) -> ValidationResult {
     let urls = (validator.origin)("redis.urls");
     for url in &redis.urls {
         let password = redis.password.as_ref().map(|password| password.expose());
         let conflicts = [
-            ("redis.username", is_shared && differ(redis.username.as_deref(), url.username())),
-            ("redis.password", is_shared && differ(password, url.password())),
-            ("redis.password-file", is_shared && redis.password_file.is_some() && url.password().is_some()),
+            (Setting::Username, differ(redis.username.as_deref(), url.username())),
+            (Setting::Password, differ(password, url.password())),
+            (Setting::PasswordFile, redis.password_file.is_some() && url.password().is_some()),
         ];
-        for (key, differs) in conflicts {
-            if differs {
+        for (setting, differs) in conflicts {
+            let key = setting.config_key();
+            let variable = setting.variable().map(|name| Origin::Environment(name.to_owned()));
+            if differs && Some((validator.origin)(key)) != variable {
                 return validator
                     .reject(key, format!("differs from the one in redis.urls ({urls}); write it once"));
             }
         }
-    }
-    let login = |url: &RedisUrl| (url.username().map(str::to_owned), url.password().map(str::to_owned));
-    if is_shared && redis.urls.windows(2).any(|pair| login(&pair[0]) != login(&pair[1])) {
-        return validator.reject(
-            "redis.urls",
-            "the URLs name different users or passwords; write redis.username and redis.password once",
-        );
     }
     Ok(())
 }

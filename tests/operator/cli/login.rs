@@ -96,3 +96,11 @@ async fn reports_login_errors() {
     let run = Cli::for_urls(&["http://127.0.0.1:9"]).run_with_stdin(&["login"], "a\nb\n").await;
     assert_eq!(run.code, 5, "{run:?}");
 }
+
+#[tokio::test]
+async fn refuses_to_log_in_if_only_some_coordinators_use_tls() {
+    let daemon = Daemon::memory().secure(USERS).start();
+    let cli = Cli::for_urls(&["https://127.0.0.1:9", &daemon.url()]);
+    let run = cli.run_with_stdin(&["login"], "ops\npw ops\n").await;
+    assert!(run.code == 2 && run.stderr.contains("mixes https:// and http://"), "{run:?}");
+}

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use super::address::{Endpoint, NodeMappings};
-use super::login::{Login, Password, read_password};
+use super::login::{Login, Password};
 use super::tls::{Tls, TlsSettings};
 use super::url::RedisUrl;
 use crate::error::{InvalidValue, Setting, SettingNames, SettingsError};
@@ -23,6 +23,29 @@ pub enum RedisMode {
         /// The master's name in the sentinel configuration.
         master: String,
     },
+}
+
+impl RedisMode {
+    /// Returns the mode with this `name`: `standalone`, `cluster` or `sentinel`.
+    ///
+    /// # Errors
+    /// Fails for another name, and unless there is a `sentinel_master` in sentinel mode alone.
+    pub fn parse(
+        name: &str,
+        sentinel_master: Option<String>,
+        names: SettingNames,
+    ) -> Result<Self, SettingsError> {
+        let invalid = |setting, problem| Err(SettingsError::Invalid { setting, problem, names });
+        match (name, sentinel_master) {
+            ("standalone", None) => Ok(RedisMode::Standalone),
+            ("cluster", None) => Ok(RedisMode::Cluster),
+            ("sentinel", Some(master)) if !master.is_empty() => Ok(RedisMode::Sentinel { master }),
+            ("standalone" | "cluster" | "sentinel", _) => {
+                invalid(Setting::SentinelMaster, InvalidValue::SentinelMaster)
+            }
+            _ => invalid(Setting::Mode, InvalidValue::Mode),
+        }
+    }
 }
 
 /// Settings for connecting to Redis.
@@ -111,6 +134,43 @@ impl ConnectionSettings {
         self.resolve().map(|_| ())
     }
 
+    /// Validates the addresses, the login and [the use of TLS](Self::check_tls), without reading a file.
+    ///
+    /// # Errors
+    /// Returns the first invalid setting.
+    pub fn check_without_files(&self) -> Result<(), SettingsError> {
+        let urls = self.parse_urls().map_err(|problem| self.invalid(Setting::Urls, problem))?;
+        self.check_tls()?;
+        self.tls.client_files(self.names)?;
+        self.login(&urls)?;
+        self.parse_mappings().map(drop)
+    }
+
+    /// Refuses a TLS setting beside plain URLs, because the caller evidently expects encryption.
+    ///
+    /// # Errors
+    /// Names the first such setting.
+    pub fn check_tls(&self) -> Result<(), SettingsError> {
+        // An invalid URL gets a more precise error elsewhere.
+        let is_plain = |url: &String| url.parse::<RedisUrl>().is_ok_and(|url| !url.is_tls());
+        if self.urls.is_empty() || !self.urls.iter().all(is_plain) {
+            return Ok(());
+        }
+        let TlsSettings { ca_file, certificate_file, key_file, server_name, insecure } = &self.tls;
+        for (setting, is_set) in [
+            (Setting::CaFile, ca_file.is_some()),
+            (Setting::CertificateFile, certificate_file.is_some()),
+            (Setting::KeyFile, key_file.is_some()),
+            (Setting::ServerName, server_name.is_some()),
+            (Setting::Insecure, *insecure),
+        ] {
+            if is_set {
+                return Err(self.invalid(setting, InvalidValue::RequiresTls));
+            }
+        }
+        Ok(())
+    }
+
     /// Validates the settings, parses the URLs and loads the TLS files.
     pub(crate) fn resolve(&self) -> Result<ResolvedSettings, SettingsError> {
         let invalid_urls = |problem| self.invalid(Setting::Urls, problem);
@@ -118,16 +178,21 @@ impl ConnectionSettings {
         let tls = TlsSettings { insecure: self.skips_verification(), ..self.tls.clone() };
         let tls = urls.iter().any(RedisUrl::is_tls).then(|| Tls::new(&tls, self.names)).transpose()?;
         let login = self.login(&urls)?;
+        login.current().map_err(|error| self.invalid(Setting::PasswordFile, error.into()))?;
         if self.connect_timeout.as_millis() == 0 {
             return Err(self.invalid(Setting::ConnectTimeout, InvalidValue::TooShort));
         }
         if self.connections == 0 {
             return Err(self.invalid(Setting::Other("connections"), InvalidValue::Zero));
         }
-        let mappings = NodeMappings::parse(&self.node_mappings)
-            .map_err(|address| self.invalid(Setting::NodeMappings, InvalidValue::Address(address)))?;
+        let mappings = self.parse_mappings()?;
         let servers = urls.iter().map(|url| (url.endpoint().clone(), sentinel_login(url))).collect();
         Ok(ResolvedSettings { servers, login, tls, mappings })
+    }
+
+    fn parse_mappings(&self) -> Result<NodeMappings, SettingsError> {
+        NodeMappings::parse(&self.node_mappings)
+            .map_err(|address| self.invalid(Setting::NodeMappings, InvalidValue::Address(address)))
     }
 
     fn parse_urls(&self) -> Result<Vec<RedisUrl>, InvalidValue> {
@@ -197,7 +262,6 @@ impl ConnectionSettings {
                 names: self.names,
             });
         }
-        read_password(path).map_err(|error| self.invalid(Setting::PasswordFile, error.into()))?;
         Ok(Some(Password::File(path.clone())))
     }
 

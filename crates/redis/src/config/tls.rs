@@ -47,6 +47,18 @@ pub struct TlsSettings {
     pub insecure: bool,
 }
 
+impl TlsSettings {
+    /// Returns the files of the client certificate and its key. Fails if only one of them is set.
+    pub(crate) fn client_files(&self, names: SettingNames) -> Result<Option<(&Path, &Path)>, SettingsError> {
+        let requires = |setting, required| Err(SettingsError::Requires { setting, required, names });
+        match (self.certificate_file.as_deref(), self.key_file.as_deref()) {
+            (Some(_), None) => requires(Setting::CertificateFile, Setting::KeyFile),
+            (None, Some(_)) => requires(Setting::KeyFile, Setting::CertificateFile),
+            (chain_file, key_file) => Ok(chain_file.zip(key_file)),
+        }
+    }
+}
+
 /// Wraps sockets in TLS.
 #[derive(Clone)]
 pub struct Tls {
@@ -65,19 +77,16 @@ impl Tls {
     /// Loads the configured files.
     pub(crate) fn new(settings: &TlsSettings, names: SettingNames) -> Result<Self, SettingsError> {
         let invalid = |setting, problem| SettingsError::Invalid { setting, problem, names };
-        let requires = |setting, required| SettingsError::Requires { setting, required, names };
         let default_trust = if settings.insecure { Trust::None } else { Trust::System };
         let trust = settings.ca_file.as_deref().map_or(default_trust, Trust::File);
         let builder = config_builder(trust).map_err(|error| invalid(Setting::CaFile, error.into()))?;
-        let config = match (&settings.certificate_file, &settings.key_file) {
-            (None, None) => builder.with_no_client_auth(),
-            (Some(chain_file), Some(key_file)) => {
+        let config = match settings.client_files(names)? {
+            None => builder.with_no_client_auth(),
+            Some((chain_file, key_file)) => {
                 let certificate = ClientCertificate::open(chain_file, key_file)
                     .map_err(|(setting, error)| invalid(setting, error.into()))?;
                 builder.with_client_cert_resolver(Arc::new(certificate))
             }
-            (Some(_), None) => return Err(requires(Setting::CertificateFile, Setting::KeyFile)),
-            (None, Some(_)) => return Err(requires(Setting::KeyFile, Setting::CertificateFile)),
         };
         let mut config = without_resumption(config);
         if settings.insecure {

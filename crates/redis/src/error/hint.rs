@@ -50,17 +50,19 @@ impl Hint {
         let mode = name(Setting::Mode);
         match self {
             Self::Check(settings) => {
-                format!("check {}", settings.iter().copied().map(name).collect::<Vec<_>>().join(" and "))
+                let listed = settings.iter().copied().map(name).collect::<Vec<_>>().join(" and ");
+                format!("check {listed}{}", names.ignored_note(settings))
             }
             Self::ChangeMode { configured, found } => {
                 let advice = format!(
                     "{mode} is {configured}, but must match the server: correct {urls}, or set \
                      {mode} to {found}"
                 );
+                let note = names.ignored_note(&[Setting::Mode]);
                 if *found == "sentinel" {
-                    format!("{advice} and set {}", name(Setting::SentinelMaster))
+                    format!("{advice} and set {}{note}", name(Setting::SentinelMaster))
                 } else {
-                    advice
+                    format!("{advice}{note}")
                 }
             }
             Self::UseScheme(scheme) => format!("use {scheme}:// in {urls}"),

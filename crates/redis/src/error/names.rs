@@ -39,6 +39,20 @@ impl NameStyle {
             Self::ConfigKeys | Self::Flags | Self::Rust | Self::Python => ca_file.to_owned(),
         }
     }
+
+    /// Returns the end of an error, which says why `variables` were ignored. It is empty if there are none.
+    ///
+    /// They belong to the server whose address is in `urls_variable`.
+    #[must_use]
+    pub fn ignored_note(self, variables: &[&str], urls_variable: &str) -> String {
+        let subject = match variables {
+            [] => return String::new(),
+            [variable] => format!("{variable} was"),
+            several => format!("{} were", several.join(" and ")),
+        };
+        let source = if self == Self::Flags { "a flag" } else { "the code" };
+        format!("; {subject} ignored, because the address is from {source}, not from {urls_variable}")
+    }
 }
 
 fn camel_case(snake_case: &str) -> String {
@@ -170,6 +184,8 @@ pub struct SettingNames {
     pub(crate) style: NameStyle,
     /// A bit for each of [`Setting::VARIABLES`], which is set if the variable names the setting.
     variables: u8,
+    /// Likewise, for the variables that are set but belong to another address.
+    ignored: u8,
 }
 
 impl SettingNames {
@@ -179,7 +195,7 @@ impl SettingNames {
     /// Names every setting after its option in `style`.
     #[must_use]
     pub const fn new(style: NameStyle) -> Self {
-        SettingNames { style, variables: 0 }
+        SettingNames { style, variables: 0, ignored: 0 }
     }
 
     /// Names `setting` after its variable from now on, if it has one.
@@ -187,6 +203,26 @@ impl SettingNames {
         if let Some(index) = setting.variable_index() {
             self.variables |= 1 << index;
         }
+    }
+
+    /// Makes the errors about `setting` say that its variable is set, but was ignored.
+    pub fn ignore_variable(&mut self, setting: Setting) {
+        if let Some(index) = setting.variable_index() {
+            self.ignored |= 1 << index;
+        }
+    }
+
+    /// Returns the end of an error about `settings`, which is empty unless one of their variables was ignored.
+    pub(super) fn ignored_note(self, settings: &[Setting]) -> String {
+        let mut ignored = Vec::new();
+        for (index, (setting, variable)) in Setting::VARIABLES.into_iter().enumerate() {
+            // Hints name only the password, which can also be in a file.
+            let in_hints = if setting == Setting::PasswordFile { Setting::Password } else { setting };
+            if settings.contains(&in_hints) && self.ignored & (1 << index) != 0 {
+                ignored.push(variable);
+            }
+        }
+        self.style.ignored_note(&ignored, Setting::URLS_VARIABLE)
     }
 
     fn variable(self, setting: Setting) -> Option<&'static str> {

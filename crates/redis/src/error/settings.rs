@@ -13,9 +13,9 @@ use super::{Setting, SettingNames};
 #[derive(Clone, Debug, Error)]
 #[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum SettingsError {
-    #[error("{}: {problem}", names.name(*setting))]
+    #[error("{}: {problem}{}", names.name(*setting), names.ignored_note(&[*setting]))]
     Invalid { setting: Setting, problem: InvalidValue, names: SettingNames },
-    #[error("{}: requires {}", names.name(*setting), names.name(*required))]
+    #[error("{}: requires {}{}", names.name(*setting), names.name(*required), names.ignored_note(&[*required]))]
     Requires { setting: Setting, required: Setting, names: SettingNames },
     #[error("{}: cannot be combined with {}", names.name(*setting), names.name(*other))]
     Excludes { setting: Setting, other: Setting, names: SettingNames },

@@ -43,6 +43,7 @@ pub(crate) async fn log_in(arguments: &LoginArguments) -> CommandResult {
     if arguments.logout {
         return log_out(&settings.urls);
     }
+    settings.check_before_sending_secret()?;
     let client = Client::for_login(settings)?;
     let user = arguments.user.clone().or(connection.coordinator_variable(USER_VARIABLE)?);
     let request = read_credentials(user.as_deref(), connection.coordinator_variable(PASSWORD_VARIABLE)?)?;
