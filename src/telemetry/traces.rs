@@ -2,6 +2,9 @@
 //!
 //! Spans use the target [`TARGET`] at level `TRACE`, so they do not appear in log lines and are
 //! disabled when no exporter is configured.
+//!
+//! Only a request starts a trace. Transactions and Redis commands have a span only within one, so an idle
+//! deployment exports nothing.
 
 use std::time::Duration;
 
@@ -74,7 +77,13 @@ fn traces_url(endpoint: &str) -> String {
 }
 
 /// Creates a request's span, continuing the trace in `traceparent` if present.
-pub(crate) fn request_span(method: &str, request_id: &str, headers: &HeaderMap) -> Span {
+///
+/// A periodic request has no span unless it continues a trace.
+pub(crate) fn request_span(method: &str, path: &str, request_id: &str, headers: &HeaderMap) -> Span {
+    let parent = TraceContextPropagator::new().extract(&Headers(headers));
+    if is_periodic(path) && !parent.span().span_context().is_valid() {
+        return Span::none();
+    }
     let span = tracing::trace_span!(
         target: TARGET,
         "request",
@@ -87,11 +96,23 @@ pub(crate) fn request_span(method: &str, request_id: &str, headers: &HeaderMap) 
         request_id,
     );
     if !span.is_disabled() {
-        let parent = TraceContextPropagator::new().extract(&Headers(headers));
         // Fails only if the span has already been entered.
         let _set = span.set_parent(parent);
     }
     span
+}
+
+/// Returns whether clients, probes or scrapers request `path` on a timer.
+fn is_periodic(path: &str) -> bool {
+    // A span must exist before the request is routed, so the route is not known yet.
+    let segments: Vec<&str> = path.split('/').skip(1).collect();
+    matches!(
+        segments[..],
+        ["livez" | "readyz" | "metrics"]
+            | ["coord", "v1", "streams", _, "producer-routing"]
+            | ["coord", "v1", "streams", _, "groups", _, "producer-routing"]
+            | ["coord", "v1", "streams", _, "groups", _, "members", _, "heartbeat" | "will"]
+    )
 }
 
 /// Adds the route and the outcome to a request's span.

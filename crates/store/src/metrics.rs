@@ -38,8 +38,11 @@ impl Operation {
     }
 }
 
-/// Creates the span for a Redis command.
+/// Creates the span for a Redis command. Outside a trace, as in background work, it has none.
 pub(crate) fn span(command: &'static str, key: &str) -> tracing::Span {
+    if tracing::Span::current().is_none() {
+        return tracing::Span::none();
+    }
     tracing::trace_span!(
         target: crate::TRACE_TARGET,
         "redis",

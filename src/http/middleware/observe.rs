@@ -39,7 +39,12 @@ pub(crate) async fn observe(
 ) -> Result<ServiceResponse<BoxBody>, Error> {
     let request_id = request_id(request.headers());
     let observer = RequestObserver {
-        span: traces::request_span(method_label(request.method()), &request_id, request.headers()),
+        span: traces::request_span(
+            method_label(request.method()),
+            request.path(),
+            &request_id,
+            request.headers(),
+        ),
         request_id,
         method: request.method().clone(),
         uri: request.uri().clone(),

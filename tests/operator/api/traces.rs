@@ -114,6 +114,30 @@ async fn exports_request_transaction_and_redis_spans() {
 }
 
 #[actix_web::test]
+async fn periodic_requests_and_background_work_start_no_trace() {
+    let (collected, endpoint) = collector();
+    let redis = RedisServer::start();
+    let mut daemon = Daemon::redis(&redis).long_lease().set("telemetry", "otlp-endpoint", &endpoint).start();
+    let api = daemon.api();
+    let group = api.create_stream("orders", 2).await;
+    let mut member = Member::new(&api, &group, "m");
+    member.heartbeat().await;
+    member.heartbeat().await;
+    let group_routing = format!("{}/producer-routing", rsc_testkit::group_path(&group));
+    for path in ["/livez", "/readyz", "/metrics", "/coord/v1/streams/orders/producer-routing", &group_routing]
+    {
+        assert!(api.request(Method::GET, path).send().await.unwrap().status().is_success(), "{path}");
+    }
+    daemon.terminate();
+    assert_eq!(daemon.wait_for_exit().code(), Some(0));
+
+    let spans = collected.spans();
+    let roots = spans.iter().filter(|span| span.parent_span_id.is_empty());
+    assert_eq!(roots.map(|span| span.name.as_str()).collect::<Vec<_>>(), ["POST create_stream"]);
+    assert!(spans.iter().any(|span| span.name == "create"), "{spans:?}");
+}
+
+#[actix_web::test]
 async fn tolerates_unreachable_collector() {
     let mut daemon = Daemon::memory()
         .env("OTEL_BSP_SCHEDULE_DELAY", "100")

@@ -102,10 +102,12 @@ async fn run_batch(txn: &mut Txn<'_>, mut batch: Batch<'_>) -> (TxnOutcome, Repl
     }
 }
 
-/// Creates a span that is a child of the first request's span and linked to the others.
+/// Creates a span that is a child of the first traced request's span and linked to the others.
+///
+/// A transaction without such a request has no span.
 fn txn_span(group: &GroupKey, work: &Work) -> Span {
-    let mut requests = work.spans();
-    let parent = requests.next().and_then(Span::id);
+    let mut requests = work.spans().filter_map(Span::id);
+    let Some(parent) = requests.next() else { return Span::none() };
     let span = tracing::trace_span!(
         target: TRACE_TARGET,
         parent: parent,

@@ -7,6 +7,7 @@ use rsc_actors::error::{CoordinatorError, InDoubt, Result};
 use rsc_actors::runtime::Runtime;
 use rsc_store::{Progress, confirmed};
 use tokio::sync::oneshot;
+use tracing::Instrument;
 
 /// Runs admin operations on the arbiters.
 #[derive(Clone)]
@@ -30,7 +31,7 @@ impl AdminTasks {
         let (sender, receiver) = oneshot::channel();
         let progress = Progress::start();
         let is_change = in_doubt.is_some();
-        let operation = Box::pin(operation);
+        let operation = Box::pin(operation).in_current_span();
         let operation = progress
             .clone()
             .track(async move { if is_change { confirmed(operation).await } else { operation.await } });
