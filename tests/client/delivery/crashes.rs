@@ -298,6 +298,13 @@ async fn full_run_on_cluster() {
     run(Servers::cluster(), &full_plan()).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes two minutes: see docs/internals/delivery-tests.md"]
+async fn full_run_on_eight_masters() {
+    let settings = rsc_testkit::ClusterSettings { masters: 8, ..Default::default() };
+    run(Servers::cluster_with(settings), &full_plan()).await;
+}
+
 /// Configured by `MESSAGES` (message count) and `TEST_SEED`. Writes `target/delivery-report.md`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes a quarter of an hour: make delivery"]

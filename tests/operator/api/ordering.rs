@@ -104,7 +104,7 @@ async fn warns_of_a_writer_that_does_not_follow_resizes() {
 
     redis.exec(&["XADD", "orders:1", "*", "key", "a"]);
     publish("orders:1");
-    let warning = ["another client has written to shard 1, last at", "can run twice at once"];
+    let warning = ["another client has written to shard 1, last at", "keys can lose their order in a resize"];
     expect(&cli, "scale orders 4 --dry-run", 0, &warning).await;
     expect(&cli, "scale orders 4 --deprecated-after 1h", 0, &warning).await;
     let id = &stream.migrations_of(stream.group()).await.migrations[0].resharding_id;

@@ -1,6 +1,6 @@
 //! `rsc create`.
 
-use rsc_testkit::{Cli, Daemon, RedisServer};
+use rsc_testkit::{Cli, ClusterSettings, Daemon, RedisCluster, RedisServer};
 
 #[tokio::test]
 async fn if_not_exists_succeeds_and_reports_differences() {
@@ -75,4 +75,25 @@ async fn does_not_look_at_a_redis_stream_that_the_acl_hides() {
     assert!(run.code == 0 && run.stderr.is_empty(), "{run:?}");
     let denied: Vec<redis::Value> = redis.command(&["ACL", "LOG"]).await;
     assert_eq!(denied, []);
+}
+
+#[tokio::test]
+async fn create_and_scale_warn_about_uneven_masters() {
+    let cluster = RedisCluster::start_with(ClusterSettings { masters: 6, ..ClusterSettings::default() });
+    let daemon = Daemon::builder(&["--redis-mode", "cluster", "--redis-url", &cluster.urls()[0]]).start();
+    let cli = Cli::for_daemon(&daemon);
+    let warning = "one of the 6 Redis masters has 4 of the 12 shards, so it does 2.0 times its share of the work; \
+                   with 48 shards, no master has more than 1.5 times its share";
+    for (command, warns) in [
+        ("create orders --dry-run", true),
+        ("create orders --shards 1", false),
+        ("scale orders 48 --dry-run", false),
+        ("scale orders 12 --dry-run", true),
+        ("scale orders 12", true),
+    ] {
+        let run = cli.run(&Vec::from_iter(command.split(' '))).await.expect_success();
+        let shown = run.stdout + &run.stderr;
+        assert_eq!(shown.contains("Redis masters"), warns, "{command}: {shown}");
+        assert_eq!(shown.contains(warning), warns, "{command}: {shown}");
+    }
 }

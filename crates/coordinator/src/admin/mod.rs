@@ -1,5 +1,6 @@
 //! The parts that all admin operations share.
 
+pub(crate) mod placement;
 pub(crate) mod task;
 pub(crate) mod validate;
 pub(crate) mod warnings;

@@ -16,6 +16,7 @@ use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::{GroupKey, shell_quote};
 use rsc_store::{MessageStore, ShardSample};
 
+use super::placement;
 use crate::stream::groups::load_stream_groups;
 use crate::stream::samples::{backlog, sample_now};
 use crate::stream::{history, managed_keys};
@@ -69,7 +70,7 @@ pub(crate) async fn of_removal(
     }))
 }
 
-/// Warns about the messages that new `groups`, which share a stream, will not get.
+/// Warns about the messages that new `groups`, which share a stream, will not get, and about uneven shards.
 pub(crate) async fn of_creation(
     storage: &Storage,
     groups: &[Group],
@@ -82,6 +83,9 @@ pub(crate) async fn of_creation(
     );
     warnings.extend(missing_history);
     warnings.extend(unsharded_key);
+    if let Some(group) = groups.first() {
+        warnings.extend(placement::warning(storage, group.key.stream_prefix(), group.shard_count));
+    }
     warnings
 }
 

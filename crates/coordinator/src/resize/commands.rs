@@ -25,7 +25,7 @@ use super::reconcile::{PassResult, commit_step, new_migration_id, reconcile};
 use super::status::describe_wait;
 use super::{Resizes, dry_run, key_order};
 use crate::admin::validate::check_request;
-use crate::admin::warnings;
+use crate::admin::{placement, warnings};
 use crate::health::blocked;
 use crate::metrics;
 use crate::stream::groups::load_stream_groups;
@@ -81,6 +81,7 @@ impl Resizes {
             ScaleOutcome::Planned(plan) => (Some(plan.target_shard_count), &mut plan.warnings),
         };
         found.extend(adoption);
+        found.extend(placement::warning(&self.storage, prefix, target));
         found.extend(warnings::of_resize(&self.catalog, prefix, planned_count).await);
         Ok(outcome)
     }

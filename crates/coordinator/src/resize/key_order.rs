@@ -35,7 +35,7 @@ fn unordered_members(group: &Group) -> Option<String> {
     })
 }
 
-/// Warns if the newest messages of the stream of `groups` show a writer that does not follow a resize.
+/// Warns if the newest messages of the stream of `groups` show a writer that may not keep key order.
 pub(super) async fn other_writers(storage: &Storage, groups: &[Group]) -> Result<Option<String>> {
     let Some(group) = groups.first() else { return Ok(None) };
     let prefix = group.key.stream_prefix();
@@ -56,9 +56,9 @@ pub(super) async fn other_writers(storage: &Storage, groups: &[Group]) -> Result
     let time = Timestamp::from_millis(i64::try_from(newest.milliseconds).unwrap_or(i64::MAX));
     Ok((!written.is_empty()).then(|| {
         format!(
-            "another client has written to {}, last at {time} (its messages have no {} field); a resize does \
-             not move that writer, so a key that it shares with rsc producers stays split over two shards \
-             and can run twice at once; switch the writer to an rsc client first",
+            "another client has written to {}, last at {time} (its messages have no {} field); that \
+             client's keys can lose their order in a resize, and can run twice at once; switch the writer to \
+             an rsc client first",
             written.describe(),
             envelope::EPOCH
         )

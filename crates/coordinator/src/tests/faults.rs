@@ -348,6 +348,10 @@ impl RedisNodes for FaultyStore {
     fn node_of(&self, key: &str) -> Option<String> {
         self.inner_messages().node_of(key)
     }
+
+    fn master_count(&self) -> usize {
+        self.inner_messages().master_count()
+    }
 }
 
 /// Implements a trait by passing each call through [`FaultyStore::intercept`] to the store `$inner`.

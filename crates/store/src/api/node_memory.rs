@@ -28,6 +28,9 @@ pub trait RedisNodes: Send + Sync + 'static {
 
     /// Returns the name of the master that owns `key`, according to the cached topology.
     fn node_of(&self, key: &str) -> Option<String>;
+
+    /// Returns the number of masters that own keys, according to the cached topology.
+    fn master_count(&self) -> usize;
 }
 
 /// The state of one Redis master's memory.

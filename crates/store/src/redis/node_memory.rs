@@ -46,6 +46,10 @@ impl RedisNodes for RedisStore {
     fn node_of(&self, key: &str) -> Option<String> {
         self.client.owner_name(key)
     }
+
+    fn master_count(&self) -> usize {
+        self.probe_keys().len()
+    }
 }
 
 impl RedisStore {

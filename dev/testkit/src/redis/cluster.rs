@@ -28,8 +28,10 @@ pub enum Announced {
 }
 
 /// Options of a [`RedisCluster`].
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub struct ClusterSettings {
+    /// The number of masters, each of which has one replica. Default: 3.
+    pub masters: usize,
     /// The addresses that nodes announce.
     pub announced: Announced,
     /// Extra `redis-server` arguments. Without `--appendonly yes`, a master that restarts before
@@ -37,7 +39,13 @@ pub struct ClusterSettings {
     pub arguments: Vec<String>,
 }
 
-/// A running cluster, killed on drop. Nodes are identified by index, 0 to 5.
+impl Default for ClusterSettings {
+    fn default() -> Self {
+        ClusterSettings { masters: 3, announced: Announced::default(), arguments: Vec::new() }
+    }
+}
+
+/// A running cluster, killed on drop. Nodes are identified by index, and the first half start as masters.
 pub struct RedisCluster {
     nodes: Vec<RedisServer>,
     /// The `host:port` that each node announces.
@@ -47,8 +55,6 @@ pub struct RedisCluster {
     _proxies: Vec<Proxy>,
 }
 
-const NODES: usize = 6;
-const MASTERS: usize = 3;
 const SLOTS: usize = 16_384;
 const NODE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -61,7 +67,7 @@ impl RedisCluster {
     /// Like [`Self::start`], with custom settings.
     pub fn start_with(settings: ClusterSettings) -> Self {
         let (mut nodes, mut announced, mut proxies) = (Vec::new(), Vec::new(), Vec::new());
-        for index in 0..NODES {
+        for index in 0..2 * settings.masters {
             let (proxy, node) = start_node(index, &settings);
             announced.push(match settings.announced {
                 Announced::Reachable => format!("127.0.0.1:{}", node.port()),
@@ -232,10 +238,11 @@ impl RedisCluster {
     /// Waits until all nodes are up and agree on the topology, and all replicas are in sync.
     /// Failover needs this state.
     pub fn wait_until_healthy(&self) {
+        let nodes = self.nodes.len();
         wait_for("the cluster is healthy", || {
             let views = self.views()?;
-            if views.len() < NODES || views.iter().any(|view| view.rows.len() < NODES) {
-                return Err(format!("{} of {NODES} nodes are up; discovery is incomplete", views.len()));
+            if views.len() < nodes || views.iter().any(|view| view.rows.len() < nodes) {
+                return Err(format!("{} of {nodes} nodes are up; discovery is incomplete", views.len()));
             }
             if let Some(row) = views.iter().flat_map(|view| &view.rows).find(|row| !row.is_healthy) {
                 return Err(format!("{row:?}"));
@@ -243,9 +250,7 @@ impl RedisCluster {
             self.is_serving(&views)?;
             // Replica roles propagate last. Until then, a node omits replicas from its slot map.
             let replication = views[0].replication();
-            if replication.len() != NODES - MASTERS
-                || views.iter().any(|view| view.replication() != replication)
-            {
+            if replication.len() != nodes / 2 || views.iter().any(|view| view.replication() != replication) {
                 return Err(format!("nodes disagree on the replicas: {views:?}"));
             }
             let replicas = self.nodes.iter().filter(|node| !node.is_master());
@@ -354,13 +359,15 @@ impl RedisCluster {
 
     /// Forms the cluster. `redis-cli --cluster create` would need reachable announced addresses.
     fn create(&self) {
+        let nodes = self.nodes.len();
+        let masters = nodes / 2;
         for (index, node) in self.nodes.iter().enumerate() {
             // Distinct epochs skip the slow resolution of epoch collisions.
             node.query::<()>(&["CLUSTER", "SET-CONFIG-EPOCH", &(index + 1).to_string()]);
-            if index < MASTERS {
-                let first = index * SLOTS / MASTERS;
+            if index < masters {
+                let first = index * SLOTS / masters;
                 let slots: Vec<String> =
-                    (first..(index + 1) * SLOTS / MASTERS).map(|slot| slot.to_string()).collect();
+                    (first..(index + 1) * SLOTS / masters).map(|slot| slot.to_string()).collect();
                 let slots = slots.iter().map(String::as_str);
                 node.query::<()>(&["CLUSTER", "ADDSLOTS"].into_iter().chain(slots).collect::<Vec<_>>());
             }
@@ -369,11 +376,11 @@ impl RedisCluster {
         }
         wait_for("all nodes have met", || {
             let views = self.views()?;
-            let is_met = |view: &View| view.rows.len() == NODES && view.rows.iter().all(|row| row.is_healthy);
+            let is_met = |view: &View| view.rows.len() == nodes && view.rows.iter().all(|row| row.is_healthy);
             if views.iter().all(is_met) { Ok(()) } else { Err(format!("{views:?}")) }
         });
-        for replica in MASTERS..NODES {
-            let master = self.id(replica - MASTERS);
+        for replica in masters..nodes {
+            let master = self.id(replica - masters);
             self.command::<()>(replica, &["CLUSTER", "REPLICATE", &master]);
         }
     }

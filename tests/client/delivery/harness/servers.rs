@@ -2,7 +2,7 @@
 
 use rsc_client::{ConnectionSettings, RedisMode};
 
-use rsc_testkit::{RedisCluster, RedisServer, wait_for};
+use rsc_testkit::{ClusterSettings, RedisCluster, RedisServer, wait_for};
 
 pub(crate) enum Servers {
     Single(Box<RedisServer>),
@@ -14,9 +14,13 @@ impl Servers {
         Servers::Single(Box::new(RedisServer::start()))
     }
 
-    /// Starts a cluster of three masters that never fails over, because a failover can lose writes.
     pub(crate) fn cluster() -> Self {
-        let servers = Servers::Cluster(RedisCluster::start());
+        Servers::cluster_with(ClusterSettings::default())
+    }
+
+    /// Starts a cluster that never fails over, because a failover can lose writes.
+    pub(crate) fn cluster_with(settings: ClusterSettings) -> Self {
+        let servers = Servers::Cluster(RedisCluster::start_with(settings));
         for node in servers.nodes() {
             node.exec(&["CONFIG", "SET", "cluster-node-timeout", "3600000"]);
         }
