@@ -72,6 +72,19 @@ impl Fixture {
 }
 
 #[tokio::test]
+async fn reports_ids_that_are_over_a_minute_ahead_of_the_clock() {
+    let fixture = Fixture::new().await;
+    let (now, _): (u64, u64) = fixture.redis.command(&["TIME"]).await;
+    for (shard, seconds_ahead) in [("orders:0", 55), ("orders:2", 8 * 3_600 + 600)] {
+        let id = format!("{}-0", (now + seconds_ahead) * 1_000);
+        fixture.run(&["XADD", shard, &id, "key", "a"]).await;
+        // Later IDs stay ahead even if the message is gone.
+        fixture.run(&["XTRIM", shard, "MAXLEN", "0"]).await;
+    }
+    fixture.expect("shard.clock", "warning", "the newest ID in shard 2 is up to 8h ").await;
+}
+
+#[tokio::test]
 async fn reports_index_inconsistencies() {
     let fixture = Fixture::new().await;
     let (key, index) = (fixture.key(), Keys::default().groups());

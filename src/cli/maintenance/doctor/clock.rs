@@ -1,13 +1,17 @@
 //! Checks clock skew.
 //!
 //! Deadlines use Redis `TIME`, so skew between servers matters at a failover. Skew against the
-//! local clock only affects how logs and timestamps compare.
+//! local clock only affects how logs and timestamps compare. A clock that was once ahead leaves
+//! message IDs in the future, because a shard's IDs never decrease.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
+use futures_util::{StreamExt, TryStreamExt, stream};
 use redis::Value;
+use rsc_group_core::ShardSet;
 use rsc_process::time::local_time;
-use rsc_store::StoreError;
+use rsc_protocol::keys::shard_key;
+use rsc_store::{StoreError, StreamAdmin};
 
 use super::format::addresses;
 use super::query::{Queried, ServerInfo, rejection_reason, text};
@@ -16,6 +20,9 @@ use crate::cli::maintenance::RedisContext;
 
 /// Smallest skew against the local clock that is reported.
 const SKEW_THRESHOLD_MS: i64 = 1_000;
+/// A shard's newest ID is reported if it is further ahead of its server's clock than this.
+const MAX_ID_LEAD: Duration = Duration::from_secs(60);
+const MAX_CONCURRENT_READS: usize = 8;
 
 /// Bounds on how far a server's clock is ahead of the local one, in milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,6 +69,59 @@ pub(super) async fn check(
         report.ok("clock", addresses(servers), "in sync with the local clock");
     }
     Ok(())
+}
+
+/// Warns about those of a stream's `shards` whose newest ID is ahead of their own server's clock.
+pub(super) async fn check_ids(
+    redis: &RedisContext,
+    prefix: &str,
+    shards: &ShardSet,
+    report: &mut Report,
+) -> Result<(), StoreError> {
+    let read =
+        async |shard| Ok::<_, StoreError>((shard, newest_id_time(redis, &shard_key(prefix, shard)).await?));
+    let reads = stream::iter(shards.iter()).map(read).buffer_unordered(MAX_CONCURRENT_READS);
+    let id_times: Vec<(u32, Option<u64>)> = reads.try_collect().await?;
+    // The clocks are read last, so that a message that arrives meanwhile is not ahead of them.
+    let clocks = redis.store.shard_times(prefix, shards).await?;
+    let mut ahead = ShardSet::new();
+    let mut longest = Duration::ZERO;
+    for (shard, id_time) in id_times {
+        let Some((id_time, now)) = id_time.zip(clocks.get(&shard)) else { continue };
+        let lead = Duration::from_millis(id_time.saturating_sub(now.as_millis().unsigned_abs()));
+        if lead > MAX_ID_LEAD {
+            ahead.insert(shard);
+            longest = longest.max(lead);
+        }
+    }
+    if !ahead.is_empty() {
+        let longest = humantime::format_duration(Duration::from_secs(longest.as_secs()));
+        report.warning(
+            "shard.clock",
+            prefix,
+            format!(
+                "the newest ID in {} is up to {longest} ahead of its server's clock: until that time, new \
+                 messages there have the age 0, so RscLagHigh cannot fire",
+                ahead.describe()
+            ),
+            "keep the clock correct with NTP, and watch the number of waiting messages meanwhile; see \
+             docs/limits.md",
+        );
+    }
+    Ok(())
+}
+
+/// Returns the time in the highest ID that the shard `key` has ever had, in Unix milliseconds.
+async fn newest_id_time(redis: &RedisContext, key: &str) -> Result<Option<u64>, StoreError> {
+    let reply = match redis.admin.send_by_key(key, redis::cmd("XINFO").arg("STREAM").arg(key)).await {
+        Ok(reply) => reply,
+        // A missing shard and a denied command have findings of their own.
+        Err(StoreError::Rejected(_) | StoreError::WrongType(_)) => return Ok(None),
+        Err(error) => return Err(error),
+    };
+    let is_wanted = |(name, _): &(&Value, &Value)| text(name).as_deref() == Some("last-generated-id");
+    let id = reply.as_map_iter().and_then(|mut fields| text(fields.find(is_wanted)?.1));
+    Ok(id.and_then(|id| id.split_once('-')?.0.parse().ok()))
 }
 
 async fn measure_skew(redis: &RedisContext, server: &ServerInfo) -> Result<Queried<Skew>, StoreError> {

@@ -9,6 +9,11 @@ use super::query::{Info, Queried, ServerInfo, rejection_reason};
 use super::report::Report;
 use crate::cli::maintenance::RedisContext;
 
+/// The order matters: a server that starts with the setting loads the append-only file, and ignores its snapshot.
+const ENABLE_APPEND_ONLY_FILE: &str = "run CONFIG SET appendonly yes first, and wait until INFO persistence shows \
+     aof_rewrite_in_progress:0 and aof_rewrite_scheduled:0; only then set it in redis.conf, or a restart loses \
+     all data";
+
 /// Checks the eviction policy.
 pub(super) fn eviction(servers: &[ServerInfo], report: &mut Report) {
     let mark = report.mark();
@@ -114,14 +119,14 @@ fn check_persistence(address: &str, info: &Info, save: &Queried<Option<&str>>, r
             address,
             "neither the append-only file nor snapshots are enabled: a restart loses all groups \
              (GROUP_METADATA_MISSING)",
-            "CONFIG SET appendonly yes, and update redis.conf",
+            ENABLE_APPEND_ONLY_FILE,
         ),
         Ok(Some(save)) => report.info(
             ID,
             address,
             format!(
                 "snapshots only (save {save}): a restart loses recent writes and triggers a \
-                 metadata correction"
+                 metadata correction; to enable the append-only file, {ENABLE_APPEND_ONLY_FILE}"
             ),
         ),
     }

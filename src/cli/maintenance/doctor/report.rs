@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use crate::config::one_line;
 
 /// The stable finding IDs in check order, excluding `invariant.*`. Documented in docs/reference/doctor.md.
-const IDS: [&str; 52] = [
+const IDS: &[&str] = &[
     "connection",
     "nodes",
     "sentinels",
@@ -59,6 +59,7 @@ const IDS: [&str; 52] = [
     "mutex.type",
     "stream.count",
     "shards",
+    "shard.clock",
     "shard.rights",
     "shard.missing",
     "shard.unread",

@@ -10,6 +10,7 @@ use rsc_protocol::problems::ProblemKind;
 use rsc_protocol::shell_quote;
 use rsc_store::{ShardView, StoreError, StreamReads};
 
+use super::clock;
 use super::format::count;
 use super::groups::Inventory;
 use super::query::FailureBudget;
@@ -216,6 +217,7 @@ async fn inspect_stream(
             );
         }
     }
+    clock::check_ids(redis, prefix, &known, report).await?;
     Ok(known.len())
 }
 
