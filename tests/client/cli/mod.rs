@@ -9,6 +9,7 @@ mod connection;
 mod consume;
 mod environment;
 pub(crate) mod fixture;
+mod other_readers;
 mod produce;
 mod redis_login;
 #[cfg(target_os = "linux")]

@@ -26,6 +26,7 @@ use super::lease::MemberLease;
 use super::message::{BoxError, Handler, Message};
 use super::metrics::Metrics;
 use super::options::{AckMode, Options};
+use super::other_readers::consumer_name;
 use super::runtime::call::CallControl;
 use super::runtime::process::SharedProcess;
 use super::runtime::{startup, worker};
@@ -624,8 +625,7 @@ impl ConsumerBuilder {
         let use_xackdel = (self.options.ack_mode != AckMode::Xack).into();
         self.options.core.consumer_group.clone_from(&self.group);
         self.options.core.group_hash = group_hash(&settings, &group);
-        self.options.core.consumer_name =
-            format!("{}:{:08x}", self.options.core.member_id, rand::random::<u32>());
+        self.options.core.consumer_name = consumer_name(&self.options.core.member_id);
         let process = SharedProcess::current();
         let clock = process.clock;
         let context = Context {
@@ -644,6 +644,7 @@ impl ConsumerBuilder {
             wait_replicas: 0.into(),
             failure_log: FailureLog::default(),
             has_warned_of_key_field: false.into(),
+            warn_of_other_reader_at: Duration::ZERO.into(),
             background: runtime.handle().clone(),
             application: Handle::current(),
         };

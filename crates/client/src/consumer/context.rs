@@ -47,6 +47,8 @@ pub(crate) struct Context {
     pub(crate) failure_log: FailureLog,
     /// Limits the warning about a message without the `key_field` to one.
     pub(crate) has_warned_of_key_field: AtomicBool,
+    /// The earliest time for the next warning about [another reader](super::other_readers).
+    pub(crate) warn_of_other_reader_at: Mutex<Duration>,
     pub(crate) metrics: Metrics,
     /// Runs the heartbeats and the watchdog, and stops when the consumer is dropped.
     pub(crate) background: Handle,

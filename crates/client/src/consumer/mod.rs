@@ -48,8 +48,8 @@ macro_rules! log {
 
 // `rsc-consumer-core` makes every decision. From the bottom up: `entries` parses replies; `options`, `lease`,
 // `message`, `metrics` and `context` are what the runtime shares; `incarnation` identifies this run;
-// `failure_log` limits the log; `permissions` and `io` talk to Redis; `runtime` drives the core; `health`,
-// `handle`, `builder`, `message_builder` and `testing` are the API.
+// `failure_log` limits the log; `other_readers` warns of them; `permissions` and `io` talk to Redis; `runtime`
+// drives the core; `health`, `handle`, `builder`, `message_builder` and `testing` are the API.
 mod builder;
 mod context;
 mod entries;
@@ -64,6 +64,7 @@ mod message;
 mod message_builder;
 mod metrics;
 mod options;
+mod other_readers;
 mod permissions;
 mod runtime;
 #[doc(hidden)]

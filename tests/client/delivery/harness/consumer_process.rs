@@ -117,8 +117,10 @@ impl ConsumerProcess {
         let reading = self.reading.take().unwrap();
         spawn_blocking(move || reading.join().unwrap()).await.unwrap();
         let ParsedLog { sessions, log_errors, .. } = std::mem::take(&mut *self.log.lock());
-        let unacknowledged = unacknowledged(&self.read_stderr());
-        let lost_retained = lost_retained(&self.read_stderr());
+        let stderr = self.read_stderr();
+        assert!(!stderr.contains("another client reads"), "{} blames another reader:\n{stderr}", self.name);
+        let unacknowledged = unacknowledged(&stderr);
+        let lost_retained = lost_retained(&stderr);
         ProcessHistory {
             name: self.name.clone(),
             end,

@@ -39,7 +39,7 @@ pub async fn execute(
     let shard = Shard { connection, commands };
     match request {
         Request::AsOwner(check, step) => shard.as_owner(commands.as_owner(check, step), step).await,
-        Request::Read { count, known_up_to } => shard.read(*count, *known_up_to).await,
+        Request::Read { count, known_up_to } => Ok(read(connection, commands, *count, *known_up_to).await?.0),
         Request::ReadCursor => {
             let groups = shard.send(::redis::cmd("XINFO").arg("GROUPS").arg(&commands.shard)).await?;
             let group = entries::parse_group(groups, commands.group.consumer_group());
@@ -119,6 +119,30 @@ pub async fn execute(
     }
 }
 
+/// Executes a [`Request::Read`]. Also returns the first pending entry after `known_up_to`, which names its reader.
+pub(super) async fn read(
+    connection: &impl Connection,
+    commands: &Commands,
+    count: usize,
+    known_up_to: EntryId,
+) -> Result<(Reply, Option<PendingEntry>), CommandError> {
+    let pipeline = [commands.read(count, ">"), commands.first_pending_after(known_up_to), commands.owner()];
+    let mut replies = connection.send(ConnectionRole::Bulk, &commands.shard, &pipeline).await.into_iter();
+    let mut reply = || replies.next().unwrap_or_else(|| Err(CommandError::missing_reply()));
+    let mut streams = entries::parse_streams(reply()?).map_err(CommandError::Unknown)?;
+    let entries = streams.pop().map(|(_, entries)| entries).unwrap_or_default();
+    let mut first_pending = None;
+    let check = parse_pending(reply()).and_then(|rows| {
+        first_pending = rows.into_iter().next();
+        Ok(ReadCheck {
+            first_pending: first_pending.as_ref().map(|row| row.id),
+            owner: parse_owner(reply())?,
+        })
+    });
+    let has_unread = entries.len() == count;
+    Ok((Reply::Read { entries, has_unread, check: check.map_err(to_request_error) }, first_pending))
+}
+
 /// Classifies a failure for the core. The cause is a [`RedisClientError`](rsc_redis::RedisClientError).
 #[must_use]
 pub fn to_request_error(failure: CommandError) -> RequestError {
@@ -168,24 +192,6 @@ impl<C: Connection> Shard<'_, C> {
             }
             (Err(failure), _) => Err(failure),
         }
-    }
-
-    async fn read(&self, count: usize, known_up_to: EntryId) -> Result<Reply, CommandError> {
-        let commands = self.commands;
-        let pipeline =
-            [commands.read(count, ">"), commands.first_pending_after(known_up_to), commands.owner()];
-        let mut replies = self.pipeline(ConnectionRole::Bulk, &pipeline).await.into_iter();
-        let mut reply = || replies.next().unwrap_or_else(|| Err(CommandError::missing_reply()));
-        let mut streams = entries::parse_streams(reply()?).map_err(CommandError::Unknown)?;
-        let entries = streams.pop().map(|(_, entries)| entries).unwrap_or_default();
-        let check = parse_pending(reply()).and_then(|rows| {
-            Ok(ReadCheck { first_pending: rows.first().map(|row| row.id), owner: parse_owner(reply())? })
-        });
-        Ok(Reply::Read {
-            has_unread: entries.len() == count,
-            entries,
-            check: check.map_err(to_request_error),
-        })
     }
 
     async fn find_deleted(&self, ids: &[EntryId]) -> Result<Reply, CommandError> {

@@ -17,6 +17,7 @@ use super::arrivals::Subscription;
 use super::requests::{self, Connection, only_reply, to_request_error};
 use crate::consumer::context::Context;
 use crate::consumer::lease::ShardLease;
+use crate::consumer::other_readers::{ObservedRead, OtherReaders};
 use crate::consumer::{entries, permissions};
 use crate::transport::permissions::immediate_wait;
 
@@ -33,6 +34,7 @@ pub(crate) struct ShardIo {
     is_missing: AtomicBool,
     /// Notified after a request that can leave a consumer name behind.
     may_have_added_name: Notify,
+    other_readers: OtherReaders,
     /// These are kept apart, because the parked messages of one key can be much larger than the new ones.
     read_size: MessageSize,
     claimed_size: MessageSize,
@@ -80,6 +82,7 @@ impl Connection for RequestConnection<'_> {
 impl ShardIo {
     pub(crate) fn new(context: Arc<Context>, lease: ShardLease) -> Self {
         ShardIo {
+            other_readers: OtherReaders::since(context.clock.now()),
             context,
             lease: Arc::new(lease),
             key_damage: Mutex::default(),
@@ -205,11 +208,33 @@ impl ShardIo {
             Some(size) => window.acquire(&context.group, wanted, size).await,
             None => window.acquire(&context.group, 1, 0).await,
         };
-        let request = request_for(permit.messages());
-        let reply = requests::execute(connection, &context.commands(self.lease.index), &request).await?;
+        let reply = match request_for(permit.messages()) {
+            Request::Read { count, known_up_to } => self.read(connection, count, known_up_to).await?,
+            request => requests::execute(connection, &context.commands(self.lease.index), &request).await?,
+        };
         if let Reply::Read { entries, .. } | Reply::Entries(entries) = &reply {
             size.record(entries);
             permit.finish(entries.len());
+        }
+        Ok(reply)
+    }
+
+    /// Executes a [`Request::Read`], and notes who has read the first message that the session does not know.
+    async fn read(
+        &self,
+        connection: &RequestConnection<'_>,
+        count: usize,
+        known_up_to: EntryId,
+    ) -> Result<Reply, CommandError> {
+        let asked_at = self.context.clock.now();
+        let commands = self.context.commands(self.lease.index);
+        let (reply, first_pending) = requests::read(connection, &commands, count, known_up_to).await?;
+        // A negative time is from a clock that has gone back.
+        if let Some(row) = first_pending
+            && let Ok(idle) = u64::try_from(row.idle)
+        {
+            let read = ObservedRead { name: &row.consumer, idle: Duration::from_millis(idle), asked_at };
+            self.other_readers.note(&self.context, &self.lease.stream_key, &read);
         }
         Ok(reply)
     }
@@ -245,11 +270,21 @@ impl ShardIo {
         };
         let mut list = ::redis::cmd("XINFO");
         list.arg("CONSUMERS").arg(shard).arg(context.group.consumer_group());
+        let asked_at = context.clock.now();
         let mut others = entries::parse_consumers(send(list).await?).map_err(CommandError::Unknown)?;
         others.retain(|consumer| consumer.name != context.options.core.consumer_name);
         let mut remaining = others.len();
         for consumer in others {
-            if consumer.pending > 0 || Duration::from_millis(consumer.idle) < min_idle {
+            let idle = Duration::from_millis(consumer.idle);
+            // This finds a reader that acknowledges at once. Redis also reports 0 after its clock has gone back.
+            if !idle.is_zero() {
+                self.other_readers.note(
+                    context,
+                    shard,
+                    &ObservedRead { name: &consumer.name, idle, asked_at },
+                );
+            }
+            if consumer.pending > 0 || idle < min_idle {
                 continue;
             }
             if send(context.commands(self.lease.index).remove_consumer(&consumer.name)).await?
