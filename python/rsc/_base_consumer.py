@@ -16,7 +16,7 @@ from ._checks import Duration, Path
 from ._client import Client
 from ._message import Delivery, Shard, caller, describe, fail, is_crash, pulled
 from ._results import UnrunnableError
-from ._settings import Credentials, RedisSettings, Urls, connection, native_options
+from ._settings import Credentials, RedisSettings, Urls, connection, hiding_secrets, native_options
 from ._tracing import GroupName
 from .errors import ClosedError, ConfigError, Declined, ForkError
 
@@ -112,6 +112,7 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
 
     _is_async: bool
 
+    @hiding_secrets
     def __init__(
         self,
         stream: str,
