@@ -236,7 +236,7 @@ groups:
         expr: |
           max by (stream, group, kind) (
             rsc:group_problem{kind=~"MEMBER_MISBEHAVING|CORRECTION|DEAD_LETTERS"}
-            or rsc:group_problem{kind=~"FAILING|STALLED|RESIZE_BLOCKED", severity="WARNING"}
+            or rsc:group_problem{kind=~"FAILING|STALLED|RESIZE_BLOCKED|UNAVAILABLE", severity="WARNING"}
             or (rsc_group_problem{kind="NO_CONSUMER"} unless on (stream, group) rsc_group_lag_sample_age_seconds)
             or (
               rsc_group_problem{kind="RESIZING"}

@@ -80,8 +80,12 @@ async fn does_not_warn_after_a_handoff_a_lost_reply_or_lost_writes() {
     wait_until_handled(&fixture, 7).await;
 
     // From here on, the reply to every read is lost.
-    proxy.lose_replies_to("XREADGROUP").release();
-    for handled in 8..=10 {
+    let mut lost_replies = proxy.lose_replies_to("XREADGROUP");
+    add_message(redis, 0, 0).await;
+    lost_replies.reached().await;
+    lost_replies.release();
+    wait_until_handled(&fixture, 8).await;
+    for handled in 9..=10 {
         add_message(redis, 0, 0).await;
         wait_until_handled(&fixture, handled).await;
     }

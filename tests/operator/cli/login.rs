@@ -104,3 +104,13 @@ async fn refuses_to_log_in_if_only_some_coordinators_use_tls() {
     let run = cli.run_with_stdin(&["login"], "ops\npw ops\n").await;
     assert!(run.code == 2 && run.stderr.contains("mixes https:// and http://"), "{run:?}");
 }
+
+#[tokio::test]
+async fn refuses_to_send_a_stored_token_if_only_some_coordinators_use_tls() {
+    let daemon = Daemon::memory().secure(USERS).start();
+    let cli = Cli::for_daemon(&daemon);
+    cli.run_with_stdin(&["login"], "ops\npw ops\n").await.expect_success();
+    let mixed = format!("https://127.0.0.1:9,{}", daemon.url());
+    let run = cli.run(&["groups", "--coordinator", &mixed]).await;
+    assert!(run.code == 2 && run.stderr.contains("mixes https:// and http://"), "{run:?}");
+}

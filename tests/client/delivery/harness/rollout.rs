@@ -119,6 +119,10 @@ impl Rollout {
         // Every version marks shards at 90%, and Redis itself refuses nothing yet.
         let maxmemory = deployment.redis.statistic("used_memory") * 10 / 9;
         redis.exec(&["CONFIG", "SET", "maxmemory", &maxmemory.to_string()]);
+        self.wait_until_refused(deployment).await;
+    }
+
+    async fn wait_until_refused(&mut self, deployment: &Deployment) {
         for version in [Version::Old, Version::New] {
             wait_until("the backlog's shard is full", async || {
                 let result = self.publish(deployment, version, &["--count", "1"]).await;
@@ -129,6 +133,7 @@ impl Rollout {
     }
 
     async fn drain(&mut self, deployment: &Deployment) {
+        self.wait_until_refused(deployment).await;
         let published = sequences_by_key(&self.published, "published");
         let mut command = deployment.command(&rsc_path());
         command.args(["consume", FLOOD, "g", "--read-ahead", "16", "--log-filter", "error", "--log"]);
@@ -140,6 +145,11 @@ impl Rollout {
             wait_until("more of the backlog is handled", async || {
                 sleep(LOG_POLL_INTERVAL).await;
                 handled = first_handled(&fs::read(self.consumer_log.path()).unwrap());
+                // A publish that has timed out may have been written too.
+                for (key, sequences) in &mut handled {
+                    sequences.retain(|sequence| published.get(key).is_some_and(|all| all.contains(sequence)));
+                }
+                handled.retain(|_, sequences| !sequences.is_empty());
                 count(&handled) > before
             })
             .await;

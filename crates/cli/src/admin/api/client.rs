@@ -96,12 +96,15 @@ impl Client {
         let http = http_client(&settings)?;
         let explicit = explicit_credentials(&settings.credentials);
         let mut coordinators = Vec::new();
-        for url in settings.urls {
-            let credentials = match explicit.clone().or_else(|| url_credentials(&url)) {
+        for url in &settings.urls {
+            let credentials = match explicit.clone().or_else(|| url_credentials(url)) {
                 Some(credentials) => credentials,
-                None => stored_credentials(&url)?,
+                None => stored_credentials(url)?,
             };
-            coordinators.push(Coordinator::new(url, credentials));
+            if url.scheme() == "http" && matches!(credentials, Credentials::Stored(_)) {
+                settings.check_before_sending_secret()?;
+            }
+            coordinators.push(Coordinator::new(url.clone(), credentials));
         }
         Ok(Client { http, coordinators })
     }
