@@ -93,7 +93,7 @@ async fn names_members_that_ignore_the_watermark() {
 }
 
 #[tokio::test]
-async fn warns_of_a_writer_that_does_not_follow_resizes() {
+async fn warns_of_a_writer_that_may_not_keep_key_order() {
     let redis = RedisServer::start();
     let daemon = daemon(&redis).start();
     let cli = Cli::for_daemon(&daemon);
