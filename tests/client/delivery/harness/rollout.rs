@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use rsc_testkit::{ChildGuard, Stream, rsc_path, wait_until};
 use rustix::process::Signal;
+use serde_json::json;
 use tempfile::NamedTempFile;
 use tokio::time::sleep;
 
@@ -17,8 +18,8 @@ use crate::upgrade::{SequencesByKey, output_of, previous_release, run_read_only_
 
 /// The stream that has no consumer until [`Step::Drain`].
 const FLOOD: &str = "flood";
-/// The memory that Redis uses with that backlog. A tenth of it is enough for the other stream.
-const FILLED_BYTES: u64 = 48 << 20;
+/// Its backlog is published in parts of 4 MB. A tenth of their total is enough for the other stream.
+const FLOOD_PARTS: usize = 12;
 const LOG_POLL_INTERVAL: Duration = Duration::from_millis(250);
 const FAULTS_PER_STEP: usize = 2;
 
@@ -78,6 +79,12 @@ impl Rollout {
     pub(crate) async fn start(deployment: &mut Deployment) -> Self {
         deployment.consumers.set_programs(vec![previous_release()]);
         Stream::create(&deployment.stream.api, FLOOD, 2, &["g"]).await;
+        // A history that memory pressure can trim would keep the shards from becoming full.
+        for stream in ["orders", FLOOD] {
+            let path = format!("/coord/v1/streams/{stream}/retention");
+            let body = json!({"windowMs": 0, "requestedBy": "test", "reason": "limit memory"});
+            deployment.stream.api.post(&path, &body).await.success();
+        }
         Rollout { calls: 0, published: Vec::new(), consumer_log: NamedTempFile::new().unwrap() }
     }
 
@@ -110,7 +117,7 @@ impl Rollout {
         redis.exec(&["CONFIG", "SET", "maxmemory", "64gb"]);
         // In small parts, because the coordinators' timeouts are short.
         let flags = ["--count", "250", "--size", "16000", "--batch", "10"];
-        while deployment.redis.statistic("used_memory") < FILLED_BYTES {
+        for _ in 0..FLOOD_PARTS {
             wait_until("the backlog grows", async || {
                 self.publish(deployment, Version::Old, &flags).await.is_ok()
             })
