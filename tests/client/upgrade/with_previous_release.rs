@@ -5,8 +5,10 @@
 use std::fs;
 use std::path::Path;
 use std::process::Command;
+use std::time::{Duration, Instant};
 
 use rsc_testkit::{rsc_path, wait_until};
+use tokio::time::sleep;
 
 use super::{output_of, previous_release, run_read_only_commands, sequences_by_key};
 use crate::production::service::Service;
@@ -14,6 +16,7 @@ use crate::production::{GROUP, Production, STREAM, guide};
 
 const FAILING_KEY: &str = "key-0";
 const MESSAGES_PER_BATCH: u32 = 100;
+const RESIZE_TIMEOUT: Duration = Duration::from_secs(120);
 
 struct Applications<'a> {
     production: &'a Production,
@@ -67,6 +70,22 @@ async fn run_commands(production: &Production, program: &str) {
     run_read_only_commands(|| production.operator_command(program), STREAM, GROUP).await;
 }
 
+/// Starts a resize once the previous one has ended, which takes at least 35 s.
+async fn start_resize(production: &Production, program: &str, shard_count: u32) {
+    let deadline = Instant::now() + RESIZE_TIMEOUT;
+    loop {
+        let mut command = production.operator_command(program);
+        command.args(["scale", STREAM, &shard_count.to_string(), "--yes", "--force"]);
+        let output = output_of(command).await;
+        if output.status.success() {
+            return;
+        }
+        let is_busy = String::from_utf8_lossy(&output.stderr).contains("ACTIVE_MIGRATION_EXISTS");
+        assert!(is_busy && Instant::now() < deadline, "{output:?}");
+        sleep(Duration::from_secs(1)).await;
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs the previous release: make upgrade-test"]
 async fn generated_deployment_rolls_there_and_back() {
@@ -96,7 +115,7 @@ async fn generated_deployment_rolls_there_and_back() {
         }
         if coordinators[0] != coordinators[1] {
             shard_count += 4;
-            production.operate(&["scale", STREAM, &shard_count.to_string(), "--yes", "--force"]);
+            start_resize(&production, &new, shard_count).await;
         }
     }
 
