@@ -2,6 +2,7 @@
 
 use anyhow::Context;
 use ring::digest::{SHA256, digest};
+use wildmatch::WildMatch;
 
 use super::rights::Rights;
 
@@ -117,14 +118,29 @@ fn key_patterns(rules: &str) -> impl Iterator<Item = &str> {
 /// Returns whether one Redis key can belong to both streams or patterns, as `order-events:eu:0` belongs to
 /// `order-events` and `order-events:eu`.
 pub(super) fn share_keys(one: &str, other: &str) -> bool {
+    reaches(one, other) || reaches(other, one)
+}
+
+/// Returns whether the Redis user of the stream or pattern `outer` may have access to the keys of `inner`.
+fn reaches(outer: &str, inner: &str) -> bool {
     // A user has the pattern `<stream>:*`, so only the text before its first wildcard keeps it apart.
     let fixed_part = |stream: &str| match stream.split_once(['*', '?']) {
         Some((start, _)) => start.to_owned(),
         None => format!("{stream}:"),
     };
-    let one = fixed_part(one);
-    let other = fixed_part(other);
-    one.starts_with(&other) || other.starts_with(&one)
+    fixed_part(inner).starts_with(&fixed_part(outer))
+}
+
+/// Finds one of `streams` whose Redis user would reach one of `others`, although `streams` do not name that.
+///
+/// `orders` reaches `orders:eu` in this way. `shop-*` names `shop-eu`, so those two share it on purpose.
+pub(super) fn find_leak<'s>(streams: &'s [String], others: &'s [String]) -> Option<(&'s str, &'s str)> {
+    let names = |pattern: &str, stream: &str| WildMatch::new(pattern).matches(stream);
+    let mut unnamed = others.iter().filter(|other| !streams.iter().any(|stream| names(stream, other)));
+    unnamed.find_map(|other| {
+        let outer = streams.iter().find(|stream| reaches(stream, other) && !names(other, stream))?;
+        Some((outer.as_str(), other.as_str()))
+    })
 }
 
 pub(super) fn hex(bytes: &[u8]) -> String {
@@ -154,6 +170,38 @@ mod tests {
         let streams = ["a".to_owned(), "b".to_owned()];
         let current = example().user_rules(&streams[..1], 0, "secret");
         assert_eq!(example().missing_rules(&streams, &current), ["%R~b:*", "(+xadd ~b:*:dlq ~b:x:{b:*})"]);
+    }
+
+    #[test]
+    fn keys_leak_unless_the_application_names_their_stream() {
+        let leaks = |one: &str, other: &str| {
+            let list = |streams: &str| Vec::from_iter(streams.split(' ').map(str::to_owned));
+            find_leak(&list(one), &list(other)).is_some() || find_leak(&list(other), &list(one)).is_some()
+        };
+        for (one, other) in [
+            ("a", "a:eu"),
+            ("a", "a:*"),
+            ("a", "a:eu-*"),
+            ("a", "a a:eu"),
+            ("a", "a a:*"),
+            ("mail a:eu", "a:eu:north"),
+            ("a*x", "a*y"),
+            ("shop-*-eu", "shop-1-eu:vip"),
+        ] {
+            assert!(leaks(one, other), "{one} | {other}");
+        }
+        for (one, other) in [
+            ("a", "a"),
+            ("a", "a-eu"),
+            ("a:eu", "a:us"),
+            ("a a:eu", "a a:eu"),
+            ("a a:eu", "a:eu"),
+            ("a*", "a a:eu"),
+            ("shop-*", "shop-eu"),
+            ("shop-*", "shop-*-eu"),
+        ] {
+            assert!(!leaks(one, other), "{one} | {other}");
+        }
     }
 
     #[test]

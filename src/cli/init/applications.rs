@@ -50,6 +50,7 @@ impl ExistingDeployment {
             let problem = format!("the user {name} already exists in rsc.toml");
             return Err(UsageError::new(format!("{problem}; choose another name with --app")).into());
         }
+        self.check_no_leak(&application)?;
         let overlaps = self.overlaps(&application);
         if let Some(overlap) = overlaps.first().filter(|_| arguments.app.is_none()) {
             let hint = "to share them, name the new application with --app";
@@ -150,15 +151,35 @@ impl ExistingDeployment {
         security.and_then(|security| security.get_mut("users")).context("rsc.toml has no security.users")
     }
 
+    /// Returns the name and the streams of each application that is limited to some streams.
+    fn applications(&self) -> impl Iterator<Item = (&str, &[String])> {
+        let has_application_role =
+            |user: &&UserConfig| user.roles.iter().any(|role| role.is_for_applications());
+        let users = self.config.security.users.iter().filter(has_application_role);
+        users.filter_map(|user| Some((user.username.as_str(), user.streams.as_deref()?)))
+    }
+
+    /// Fails if `application` or an existing one could reach a stream of the other that it has not named.
+    fn check_no_leak(&self, application: &Application) -> Result<(), UsageError> {
+        let new = (application.name.as_str(), application.streams.as_slice());
+        for existing in self.applications() {
+            for ((reader, streams), (owner, others)) in [(existing, new), (new, existing)] {
+                let Some((outer, inner)) = acl::find_leak(streams, others) else { continue };
+                return Err(UsageError::new(format!(
+                    "the stream {inner} shares Redis keys with {outer}, so the application {reader} would \
+                     reach the messages of {owner}; choose a name that does not begin with the other"
+                )));
+            }
+        }
+        Ok(())
+    }
+
     /// Describes each stream of another application that `application` could read and write in Redis.
     fn overlaps(&self, application: &Application) -> Vec<String> {
         let mut overlaps = Vec::new();
-        let has_application_role =
-            |user: &&UserConfig| user.roles.iter().any(|role| role.is_for_applications());
-        for user in self.config.security.users.iter().filter(has_application_role) {
-            for theirs in user.streams.iter().flatten() {
+        for (owner, streams) in self.applications() {
+            for theirs in streams {
                 let shared = application.streams.iter().filter(|stream| acl::share_keys(stream, theirs));
-                let owner = &user.username;
                 overlaps.extend(shared.map(|stream| {
                     format!("the stream {stream} shares Redis keys with {theirs} of the application {owner}")
                 }));

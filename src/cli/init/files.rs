@@ -271,6 +271,8 @@ fn redis_config(directory: &str, addresses: &Addresses, users: &RedisUsers, port
     format!(
         "{listener}{cluster}{databases}
 appendonly yes
+# Write each message to disk before confirming it.
+appendfsync always
 # Leave room for a second copy of the data, which Redis can need while it saves.
 maxmemory 1gb
 maxmemory-policy noeviction

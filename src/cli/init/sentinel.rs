@@ -74,8 +74,6 @@ impl Replication<'_> {
             "user replica {replica_login} +psync +replconf +ping
 user sentinel {sentinel_login} {SENTINEL_PERMISSIONS}
 
-# A master that restarts with older data would overwrite its replicas.
-appendfsync always
 # A master that has lost its replicas stops accepting writes.
 min-replicas-to-write 1
 min-replicas-max-lag 3

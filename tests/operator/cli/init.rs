@@ -92,6 +92,8 @@ fn a_refused_change_leaves_every_file_alone() {
     for (arguments, reason) in [
         ("--stream orders", "orders already exists"),
         ("--stream orders:eu", "shares Redis keys with orders"),
+        ("--stream orders:eu --app europe", "the application orders would reach the messages of europe"),
+        ("--stream orders:* --app europe --publish-only", "orders would reach the messages of europe"),
         ("--stream mail --stream ord*", "shares Redis keys with orders"),
         ("--stream prometheus", "is reserved"),
         ("--stream app", "app.env already exists"),
@@ -107,6 +109,23 @@ fn a_refused_change_leaves_every_file_alone() {
         let error = deployment.init(2, arguments);
         assert!(error.contains(reason), "{arguments}: {error}");
         assert_eq!(deployment.files(), before, "{arguments}");
+    }
+}
+
+#[test]
+fn a_stream_whose_keys_include_another_applications_is_refused() {
+    let deployment = Deployment::new(ADDRESSES);
+    deployment.init(1, "--stream mail:eu --app europe");
+    let error = deployment.init(2, "--stream mail --app world");
+    assert!(error.contains("the application world would reach the messages of europe"), "{error}");
+    deployment.init(1, "--stream mail --stream mail:eu --app world");
+}
+
+#[test]
+fn a_new_redis_syncs_before_it_confirms() {
+    for mode in ["standalone", "cluster"] {
+        let deployment = Deployment::new(&format!("{ADDRESSES} --redis-mode {mode}"));
+        assert!(deployment.files()["redis.conf"].contains("\nappendfsync always\n"), "{mode}");
     }
 }
 
