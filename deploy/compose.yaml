@@ -23,6 +23,7 @@ x-coordinator: &coordinator
     RSC_SERVER__SHUTDOWN_DRAIN_DELAY: 2s
     RSC_SECURITY__USERS: >-
       [{ username = "ops", password = "change-me", roles = ["WRITE", "MESSAGES"] },
+      { username = "prometheus", password = "change-me-as-well", roles = ["MONITOR"] },
       { username = "app", password = "change-me-too", roles = ["MEMBER", "KEYS"] }]
     # A shared secret makes tokens valid on both coordinators.
     RSC_SECURITY__TOKEN_SECRET: ${RSC_TOKEN_SECRET:-a secret of the demonstration, not yours}

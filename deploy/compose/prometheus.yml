@@ -5,5 +5,6 @@ global:
 rule_files: [rules.yml]
 scrape_configs:
   - job_name: rsc
+    basic_auth: { username: prometheus, password: change-me-as-well }
     static_configs:
       - targets: [coordinator-a:8080, coordinator-b:8080]

@@ -367,7 +367,7 @@ impl Default for SecurityConfig {
             token_ttl: Duration::from_secs(7 * 24 * 3600),
             authenticate_member_api: true,
             rate_limit: RateLimitConfig::default(),
-            metrics_require_auth: false,
+            metrics_require_auth: true,
             trusted_proxies: Vec::new(),
         }
     }

@@ -279,9 +279,8 @@ fn log_security_notices(config: &Config, generated: Option<&GeneratedCredentials
     if !config.insecure && !security.authenticate_member_api {
         tracing::warn!("security.authenticate-member-api is false; any caller can displace a consumer");
     }
-    let has_limited_user = !config.insecure && security.users.iter().any(|user| user.streams.is_some());
-    if has_limited_user && !security.metrics_require_auth {
-        tracing::warn!("/metrics shows all streams to any caller; set security.metrics-require-auth");
+    if !config.insecure && !security.metrics_require_auth {
+        tracing::warn!("security.metrics-require-auth is false; any caller can read the names of streams");
     }
     let is_loopback = config.server.listen.ip().to_canonical().is_loopback();
     if !is_loopback && config.server.tls.certificate_file.is_none() {

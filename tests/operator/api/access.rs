@@ -88,7 +88,7 @@ async fn keys_and_errors_of_changes_need_the_messages_role() {
 
 #[tokio::test]
 async fn enforces_roles() {
-    let daemon = Daemon::with_own_redis().secure(&users("metrics-require-auth = true")).start();
+    let daemon = Daemon::with_own_redis().secure(&users("")).start();
     let api = daemon.api();
     let group = rsc_protocol::GroupKey::new("orders", "g").unwrap();
     let (path, monitored) = (group_path(&group), monitoring_path(&group));
@@ -245,12 +245,22 @@ async fn opting_out_opens_member_api_with_warning() {
     for request in [
         api.request(Method::GET, &routing),
         api.request(Method::GET, &routing).bearer_auth("over"),
-        api.request(Method::GET, "/metrics"),
         api.request(Method::POST, &format!("{path}/members/m/heartbeat")).json(&join_request("m")),
     ] {
         assert_eq!(api.send(request).await.status, StatusCode::OK);
     }
     assert_eq!(api.get("/coord/v1/monitoring/groups").await.status, StatusCode::UNAUTHORIZED);
+}
+
+#[tokio::test]
+async fn metrics_need_a_login_unless_the_operator_opts_out() {
+    let status = async |daemon: &Daemon| daemon.api().get("/metrics").await.status;
+    assert_eq!(status(&Daemon::memory().secure(&users("")).start()).await, StatusCode::UNAUTHORIZED);
+    assert_eq!(status(&Daemon::memory().start()).await, StatusCode::OK);
+
+    let open = Daemon::memory().secure(&users("metrics-require-auth = false")).start();
+    assert_eq!(status(&open).await, StatusCode::OK);
+    open.wait_for_log("metrics-require-auth is false").await;
 }
 
 #[tokio::test]

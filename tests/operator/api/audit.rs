@@ -178,7 +178,8 @@ async fn sink_failure_is_logged_and_does_not_block_mutation() {
     let log = daemon.wait_for_log("failed to write audit entry").await;
     let lost = log.lines().find(|line| line.contains("failed to write audit entry")).unwrap();
     assert!(lost.contains("WRONGTYPE") && lost.contains("create_stream") && lost.contains("anna"), "{lost}");
-    assert!(daemon.api().metric("rsc_audit_write_failures_total").await >= 1.0);
+    let reader = daemon.api().with_basic_auth("reader", "pw-reader");
+    assert!(reader.metric("rsc_audit_write_failures_total").await >= 1.0);
 }
 
 #[tokio::test]

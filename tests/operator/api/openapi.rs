@@ -126,7 +126,7 @@ impl Contract {
 
 #[tokio::test]
 async fn documented_routes_exist_with_documented_security() {
-    let users = "[security]\nmetrics-require-auth = true\n\
+    let users = "[security]\n\
                  users = [{ username = 'a', password = 'b', roles = ['READ'] }]\n";
     let daemon = Daemon::memory().secure(users).start();
     let api = daemon.api();
@@ -307,7 +307,7 @@ async fn responses_match_schemas() {
     contract.check("create_stream", &api.post(&format!("{root}/q"), &audit_fields).await);
 
     // With authentication enabled.
-    let users = "[security]\nmetrics-require-auth = true\n\
+    let users = "[security]\n\
                  users = [{ username = 'a', password = 'b', roles = ['READ'] }]\n";
     let daemon = Daemon::memory().secure(users).start();
     let api = daemon.api();

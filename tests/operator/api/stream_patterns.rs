@@ -6,7 +6,7 @@ use rsc_protocol::{ErrorCode, GroupKey};
 use rsc_testkit::{Cli, Daemon, RedisServer, Response, join_request};
 use serde_json::{Value, json};
 
-const USERS: &str = "[security]\nmetrics-require-auth = true\nusers = [\n\
+const USERS: &str = "[security]\nusers = [\n\
     { username = 'root', password = 'pw', roles = ['ADMIN'] },\n\
     { username = 'shop', password = 'pw', roles = ['ADMIN'], streams = ['orders*', 'a', 'x:y'] },\n\
     { username = 'consumer', password = 'pw', roles = ['MEMBER', 'KEYS'], group = 'g' },\n\

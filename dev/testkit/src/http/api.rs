@@ -266,7 +266,9 @@ impl Api {
 
     /// Sums a metric over all label values. Returns 0 if it is absent.
     pub async fn metric(&self, name: &str) -> f64 {
-        let text = String::from_utf8(self.get("/metrics").await.body).unwrap();
+        let response = self.get("/metrics").await;
+        response.expect_status(StatusCode::OK);
+        let text = String::from_utf8(response.body).unwrap();
         let samples = text.lines().filter_map(|line| line.rsplit_once(' '));
         let matches_name = |sample: &str| sample.split('{').next() == Some(name);
         samples

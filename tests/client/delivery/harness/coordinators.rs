@@ -85,7 +85,8 @@ impl Coordinators {
     /// Returns the totals of all processes. A killed one counts as of the last call before its end.
     pub(crate) async fn counters(&mut self) -> Counters {
         for (_, daemon) in &self.instances {
-            let text = String::from_utf8(daemon.api().get("/metrics").await.body).unwrap();
+            let api = daemon.api().with_basic_auth(ADMIN, PASSWORD);
+            let text = String::from_utf8(api.get("/metrics").await.body).unwrap();
             let sum = |name: &str, label: &str| -> u64 {
                 let lines = text.lines().filter(|line| line.starts_with(name) && line.contains(label));
                 lines.map(|line| line.rsplit_once(' ').unwrap().1.parse::<u64>().unwrap()).sum()

@@ -39,7 +39,10 @@ impl Prometheus {
     /// Starts the binary that `RSC_TEST_PROMETHEUS` names, and waits until it scrapes the coordinators.
     pub(super) async fn start(root: &Path, production: &Production) -> Self {
         let shipped = fs::read_to_string(format!("{SHIPPED}/prometheus.yml")).unwrap();
-        let mut config = shipped.replace("127.0.0.1:8080", &production.coordinator_addresses().join(", "));
+        let shipped = shipped.replace("127.0.0.1:8080", &production.coordinator_addresses().join(", "));
+        // The guide's settings have the same login, with the password file of this deployment.
+        let mut config: String =
+            shipped.split_inclusive('\n').filter(|line| !line.contains("basic_auth")).collect();
         for line in production.block("basic_auth").lines() {
             config += &format!("    {line}\n");
         }
