@@ -54,7 +54,7 @@ x-create: &create
 services:
   redis:
     image: ${REDIS_IMAGE:-docker.io/library/redis:8}
-    command: [redis-server, --appendonly, "yes", --maxmemory, 256mb, --maxmemory-policy, noeviction, --dir, /data, --bind, 0.0.0.0, --protected-mode, "no"]
+    command: [redis-server, --appendonly, "yes", --appendfsync, always, --maxmemory, 256mb, --maxmemory-policy, noeviction, --dir, /data, --bind, 0.0.0.0, --protected-mode, "no"]
     volumes: ["redis:/data"]
     healthcheck: { test: [CMD, redis-cli, ping], interval: 2s, timeout: 2s, retries: 15 }
 

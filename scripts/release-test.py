@@ -32,8 +32,8 @@ def free_port():
 
 
 @contextlib.contextmanager
-def running(*command):
-    with subprocess.Popen(command) as process:
+def running(*command, **variables):
+    with subprocess.Popen(command, env=os.environ | variables) as process:
         try:
             yield
         finally:
@@ -88,9 +88,10 @@ def test_serves_a_producer_and_a_consumer():
     redis = f"redis://127.0.0.1:{redis_port}"
     address = f"127.0.0.1:{free_port()}"
     coordinator = f"http://{address}"
+    serve = ("rsc", "serve", "--redis-url", redis, "--listen", address, "--insecure")
     with (
         running("redis-server", "--bind", "127.0.0.1", "--port", str(redis_port), "--save", ""),
-        running("rsc", "serve", "--redis-url", redis, "--listen", address, "--insecure"),
+        running(*serve, RSC_REDIS__ALLOW_DATA_LOSS="true"),
     ):
         wait_until_healthy(coordinator)
         run(

@@ -39,6 +39,8 @@ pub struct CoordinatorSettings {
     pub default_shard_count: u32,
     /// The largest shard count that a stream may be created with.
     pub max_shard_count: u32,
+    /// Whether streams may be created on a Redis that would lose their messages.
+    pub allow_data_loss: bool,
     /// The number of replicas that must confirm a write. Grants are withheld until they have.
     pub wait_replicas: u32,
     /// The Redis database that clients must use. `None` for the memory store.
@@ -82,6 +84,7 @@ impl CoordinatorSettings {
             index_refresh_interval: Duration::from_secs(10),
             inbox_capacity: 10_000,
             workers: 2,
+            allow_data_loss: false,
             default_shard_count: 12,
             max_shard_count: 10_000,
             wait_replicas: 0,

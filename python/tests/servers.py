@@ -105,6 +105,7 @@ class Servers(contextlib.ExitStack):
         file = self.directory / f"rsc-{port}.toml"
         file.write_text(config)
         address = f"127.0.0.1:{port}"
-        _, log = self.spawn(RSC, "serve", "--listen", address, "--config", str(file), *arguments)
+        command = (RSC, "serve", "--listen", address, "--config", str(file), *arguments)
+        _, log = self.spawn(*command, RSC_REDIS__ALLOW_DATA_LOSS="true")
         wait_until(lambda: "listening" in log.read_text())
         return address

@@ -111,7 +111,7 @@ mod tests {
              server.shutdown-timeout server.tls.certificate-file server.tls.key-file store.type store.key-prefix redis.mode redis.urls \
              store.deployment-id \
              redis.sentinel-master redis.username redis.password redis.password-file redis.tls.ca-file redis.tls.certificate-file redis.tls.key-file \
-             redis.tls.server-name redis.tls.insecure redis.connect-timeout \
+             redis.tls.server-name redis.tls.insecure redis.allow-data-loss redis.connect-timeout \
              redis.command-timeout redis.node-mappings redis.wait-replicas coordination.heartbeat-interval \
              coordination.member-lease-ttl coordination.rebalance-timeout coordination.tick-interval \
              coordination.min-group-lease-ttl coordination.max-group-lease-ttl coordination.max-group-rebalance-timeout \

@@ -110,6 +110,8 @@ pub(crate) struct RedisConfig {
     /// File with the password, read again for every new connection.
     pub(crate) password_file: Option<PathBuf>,
     pub(crate) tls: RedisTlsConfig,
+    /// Whether streams may be created on a Redis that would lose their messages.
+    pub(crate) allow_data_loss: bool,
     /// At most a third of `coordination.member-lease-ttl`.
     #[serde(with = "humantime_serde")]
     pub(crate) connect_timeout: Duration,
@@ -134,6 +136,7 @@ impl Default for RedisConfig {
             password: None,
             password_file: None,
             tls: RedisTlsConfig::default(),
+            allow_data_loss: false,
             connect_timeout: Duration::from_secs(2),
             command_timeout: Duration::from_millis(1_500),
             node_mappings: BTreeMap::new(),

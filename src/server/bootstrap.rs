@@ -113,6 +113,7 @@ pub(crate) fn coordinator_settings(config: &Config, instance_id: &str) -> Coordi
             stall_timeout: config.lag.stall_timeout,
             max_reads_per_second: config.lag.max_reads_per_second,
         },
+        allow_data_loss: config.redis.allow_data_loss,
         default_shard_count: DEFAULT_SHARD_COUNT.min(config.streams.max_shard_count),
         max_shard_count: config.streams.max_shard_count,
         wait_replicas: config.redis.wait_replicas,

@@ -210,6 +210,12 @@ error_codes! {
     /// Existing members are unaffected. A deployment that uses a new `memberId` for every restart
     /// can fill a group until the old leases expire.
     GroupMaxSizeReached = ("GROUP_MAX_SIZE_REACHED", 422, CallOperator),
+    /// The stream was not created, because Redis would lose its messages.
+    ///
+    /// A master has neither an append-only file nor a replica, or has `maxmemory` with an `allkeys-*`
+    /// policy. Run the `CONFIG SET` command in the message, and repeat the request. For data that you can
+    /// throw away, set `redis.allow-data-loss`. A stream that has a shard in Redis is never refused.
+    RedisNotDurable = ("REDIS_NOT_DURABLE", 422, CallOperator),
     /// There were too many failed logins from this address, or mutations by this user.
     ///
     /// The limits are under `security.rate-limit`. Behind a proxy all callers share one address,

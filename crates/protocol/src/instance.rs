@@ -42,6 +42,10 @@ pub struct Health {
     /// are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub memory_problems: Vec<MemoryProblem>,
+    /// A warning for each Redis master that has neither an append-only file nor a replica. They do not
+    /// affect `status`. Absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub persistence_problems: Vec<crate::problems::Problem>,
     /// Metadata keys that are in the index but do not exist.
     pub missing: Vec<String>,
     /// Groups on this instance whose grants are withheld until `redis.wait-replicas` replicas have

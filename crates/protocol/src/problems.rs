@@ -208,6 +208,8 @@ open_enum! {
         /// A Redis node with keys of the stream is full, is close to `maxmemory`, or may evict those keys.
         /// With `shards`, the group's backlog or dead letters have nearly filled those.
         RedisMemory,
+        /// A Redis master has neither an append-only file nor a replica. Only health lists this.
+        RedisPersistence,
         /// Shards refuse new messages, because the group's backlog or dead letters would fill Redis.
         ShardFull,
         /// The metadata cannot be read or written, so the group rejects heartbeats. As a warning, only the

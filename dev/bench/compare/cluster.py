@@ -114,6 +114,7 @@ def measure(rsc: Path, masters: int, shards: int) -> Result:
             "RSC_COORDINATOR": f"http://{address}",
             "RSC_REDIS_URL": f"redis://127.0.0.1:{ports[0]}",
             "RSC_REDIS_MODE": "cluster",
+            "RSC_REDIS__ALLOW_DATA_LOSS": "true",
         }
         quiet = {"env": environment, "stderr": subprocess.DEVNULL}
         stack.enter_context(running(rsc, "serve", "--insecure", "--listen", address, **quiet))

@@ -111,6 +111,7 @@ impl Deployment {
         let text = format!(
             r#"
 [redis]
+allow-data-loss = true
 urls = ["redis://127.0.0.1:{}"]
 wait-replicas = {}
 [security]

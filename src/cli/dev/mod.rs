@@ -142,6 +142,7 @@ async fn start_coordinator(
     let flags = vec![
         flag("server.listen", listen.to_string().into()),
         flag("redis.urls", vec![format!("redis://{}", redis.address())].into()),
+        flag("redis.allow-data-loss", true.into()),
         flag("telemetry.log-filter", log_filter.into()),
     ];
     let file = config_file.map(Path::to_owned);

@@ -326,6 +326,9 @@ export class OverviewPage {
         { class: "panel", "aria-label": "This instance" },
         h("div", { class: "panel-head" }, h("h2", {}, "This instance"), badge(health.status, kind)),
         health.reason ? h("p", { class: "error" }, health.reason) : null,
+        health.persistenceProblems?.map(({ title, detail, nextStep }) =>
+          h("p", { class: "warning" }, `${title}. ${detail} ${nextStep.text}.`),
+        ),
         h(
           "dl",
           { class: "facts" },

@@ -57,6 +57,7 @@ mod paired {
         let mut command = Command::new(env!("CARGO_BIN_EXE_rsc"));
         command
             .args(["serve", "--insecure", "--listen", "127.0.0.1:0", "--redis-url", &redis.url()])
+            .env("RSC_REDIS__ALLOW_DATA_LOSS", "true")
             .env("RSC_TELEMETRY__LOG_FILTER", "trace")
             .stdin(Stdio::null())
             .stdout(Stdio::null())

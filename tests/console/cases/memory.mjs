@@ -12,6 +12,7 @@ export default async function ({ page, url, ask, until }) {
   await until("the stream is listed", async () => /Stream "orders" has 20000 messages.*group "billing" has/.test(await panel.innerText()));
   assert.match(await panel.innerText(), /uses 9\d% of maxmemory/);
   assert.match(await page.locator(".verdict").innerText(), /Redis is filling up/);
+  assert.match(await page.getByLabel("This instance").innerText(), /neither an append-only file nor a replica/);
   await page.goto(`${url}/console#/group/orders/billing`);
   await page.locator('[data-problem="REDIS_MEMORY"]').waitFor();
   await ask("CONFIG SET maxmemory 10mb");

@@ -5,6 +5,7 @@ pub(crate) mod audit;
 pub(crate) mod bodies;
 mod connections;
 pub(crate) mod console;
+mod durability;
 pub(crate) mod errors;
 pub(crate) mod group_metrics;
 pub(crate) mod lag;

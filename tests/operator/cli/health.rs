@@ -4,7 +4,7 @@ use rsc_testkit::{Cli, Daemon, Proxy, RedisServer, wait_until};
 
 #[tokio::test]
 async fn reports_readiness_and_liveness() {
-    let redis = RedisServer::start();
+    let redis = RedisServer::start_durable();
     let proxy = Proxy::start(redis.port());
     let builder = Daemon::builder(&["--redis-url", &proxy.redis_url()]).long_lease();
     let daemon = tokio::task::spawn_blocking(|| builder.start()).await.unwrap();

@@ -27,7 +27,7 @@ use rsc_store::{MutexToken, ReadResult, StoreError, StreamSettings, report_progr
 
 use super::controls::check_limits;
 use super::reserve::{self, Reservation, Template};
-use super::{GroupAdmin, default_retention, seek_plan};
+use super::{GroupAdmin, default_retention, durability, seek_plan};
 use crate::admin::validate::check_request;
 use crate::health::blocked;
 use crate::metrics;
@@ -187,6 +187,11 @@ async fn create_locked(admin: &GroupAdmin, plan: &CreatePlan, stream_token: Mute
     })?;
     let shard_count = others.first().map(|group| group.shard_count).or(plan.shard_count);
     let shard_count = shard_count.unwrap_or(admin.storage.settings.default_shard_count);
+    if others.is_empty()
+        && let Some(first_group) = plan.groups.first()
+    {
+        Box::pin(durability::ensure_durable(&admin.storage, first_group, shard_count)).await?;
+    }
     let is_new_stream = async {
         let has_no_settings = stored.as_ref().is_none_or(|stored| stored.only_pending);
         Ok::<_, CoordinatorError>(

@@ -3,6 +3,7 @@
 pub(crate) mod controls;
 mod create;
 mod default_retention;
+mod durability;
 mod give_up_order;
 mod reserve;
 mod seek_plan;
@@ -25,12 +26,12 @@ use rsc_store::Progress;
 
 use self::controls::{ControlPlan, ControlRequest};
 use self::create::{CreatePlan, Created};
+use self::durability::creation_warnings;
 use crate::admin::task::AdminTasks;
 use crate::admin::validate::{check_request, require_reason};
 use crate::admin::warnings;
 use crate::data::DataOperations;
 use crate::health::{Health, blocked};
-use crate::memory::poll::creation_warnings;
 use crate::monitoring::lag::sampler::Sampler;
 use crate::query::streams::StreamReader;
 use crate::stream::groups::load_group;

@@ -199,7 +199,14 @@ mod tests {
     fn node(used_percent: u32) -> NodeMemory {
         let usage =
             MemoryUsage::Limited { used_bytes: bytes(used_percent.into()), max_bytes: bytes(MAX_MEGABYTES) };
-        NodeMemory { usage, is_full: false, rejected_commands: 0, evicts_keys: false, evicting_policy: None }
+        NodeMemory {
+            usage,
+            is_full: false,
+            rejected_commands: 0,
+            evicts_keys: false,
+            evicting_policy: None,
+            lacks_persistence: false,
+        }
     }
 
     fn evicting_node(used_percent: u32) -> NodeMemory {

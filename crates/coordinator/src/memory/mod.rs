@@ -71,6 +71,13 @@ impl Memory {
         nodes
     }
 
+    /// Returns a problem for each master that has neither an append-only file nor a replica.
+    #[must_use]
+    pub fn persistence_problems(&self) -> Vec<Problem> {
+        let report = self.report();
+        report.nodes.iter().filter_map(|(node, memory)| problems::persistence_problem(node, memory)).collect()
+    }
+
     /// Counts the shards that are nearly full, by stream prefix and the group that fills them.
     #[must_use]
     pub fn nearly_full_shards(&self) -> BTreeMap<(String, String), usize> {

@@ -8,14 +8,11 @@ use std::time::Duration;
 
 use rsc_actors::runtime::Job;
 use rsc_actors::runtime::backoff::quiet_delay;
-use rsc_actors::storage::Storage;
-use rsc_protocol::problems::Problem;
 use rsc_store::{MemoryUsage, NodeMemory};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use super::Reading;
-use super::problems::{eviction_problem, no_limit_problem};
 use super::thresholds::{TRIM_TARGET_PERCENT, is_short};
 use crate::data::DataOperations;
 use crate::data::retention::pressure::{Pressure, TrimOutcome, TrimRule};
@@ -29,8 +26,6 @@ const MAX_IDLE_DELAY: Duration = Duration::from_secs(10);
 const MAX_QUIET_DELAY: Duration = Duration::from_secs(5);
 /// Even then, a burst that would fill an empty node in this time is noticed before the node is full.
 const BURST_FILL_TIME: Duration = Duration::from_secs(10);
-/// A master that does not reply must not delay a creation on the others.
-const CREATION_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Costs one `INFO` per node, and further reads only while a node is short of memory.
 pub(crate) struct MemoryPoll {
@@ -97,18 +92,6 @@ impl Job for MemoryPoll {
     }
 }
 
-/// Returns the settings of Redis that put a new stream at risk, as the warnings of its creation. Best effort.
-pub(crate) async fn creation_warnings(storage: &Storage) -> Vec<String> {
-    let Some(messages) = storage.store.message_store() else { return Vec::new() };
-    let nodes = tokio::time::timeout(CREATION_CHECK_TIMEOUT, messages.memory_by_node()).await;
-    let Ok(Ok(nodes)) = nodes else { return Vec::new() };
-    let warning = |describe: fn(&str, &NodeMemory) -> Option<Problem>| {
-        let problem = nodes.iter().find_map(|(node, memory)| describe(node, memory))?;
-        Some(format!("{}. {} {}.", problem.title, problem.detail, problem.next_step?.text))
-    };
-    warning(eviction_problem).into_iter().chain(warning(no_limit_problem)).collect()
-}
-
 /// Returns how long a node whose memory use does not change may go without a poll.
 fn longest_delay(memory: &NodeMemory) -> Duration {
     match memory.usage {
@@ -149,6 +132,7 @@ mod tests {
                 rejected_commands: 0,
                 evicts_keys: false,
                 evicting_policy: None,
+                lacks_persistence: false,
             };
             longest_delay(&memory).as_millis()
         };

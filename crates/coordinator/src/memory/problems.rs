@@ -1,4 +1,4 @@
-//! The text, severity and next step of each memory problem. Performs no I/O.
+//! The text, severity and next step of each problem with a node's memory or persistence. Performs no I/O.
 
 use rsc_protocol::memory::{LargeStream, MemoryCondition, MemoryProblem};
 use rsc_protocol::problems::{Action, NextStep, Problem, ProblemKind, Severity};
@@ -7,6 +7,11 @@ use rsc_store::{MemoryUsage, NodeMemory};
 
 use super::decision::{Cause, Holder, shortage};
 use super::thresholds::{Level, REFUSE_PERCENT, percent};
+
+/// The order matters: a server that starts with the setting loads the append-only file, and ignores its snapshot.
+pub const ENABLE_APPEND_ONLY_FILE: &str = "Run CONFIG SET appendonly yes, and wait until INFO persistence shows \
+     aof_rewrite_in_progress:0 and aof_rewrite_scheduled:0. Only then set it in redis.conf, or a restart loses \
+     all data";
 
 /// Describes a node that is full, is filling up or has no limit, as far as one reading shows that.
 #[must_use]
@@ -80,14 +85,31 @@ pub fn eviction_problem(node: &str, memory: &NodeMemory) -> Option<Problem> {
     let title = "Redis may evict messages";
     let problem = Problem::new(ProblemKind::RedisMemory, Severity::Warning, ShardSet::new(), title, detail)
         .with_next_step(
-            "Set maxmemory-policy to noeviction, and use another Redis for caches",
+            "Run CONFIG SET maxmemory-policy noeviction, set it in redis.conf too, and use another Redis for \
+             caches",
             Action::ShowHealth,
         );
     Some(problem)
 }
 
+/// Describes a master whose recent writes are only in its own memory.
+#[must_use]
+pub fn persistence_problem(node: &str, memory: &NodeMemory) -> Option<Problem> {
+    if !memory.lacks_persistence {
+        return None;
+    }
+    let detail = format!(
+        "Redis node {node} has neither an append-only file nor a replica, so a crash loses every message \
+         since its last snapshot, or all of them if it has none."
+    );
+    let title = "Redis loses messages if it crashes";
+    let problem =
+        Problem::new(ProblemKind::RedisPersistence, Severity::Warning, ShardSet::new(), title, detail);
+    Some(problem.with_next_step(ENABLE_APPEND_ONLY_FILE, Action::ShowHealth))
+}
+
 /// Describes a node that is known to have no `maxmemory`, on which nothing is trimmed early or refused.
-pub(super) fn no_limit_problem(node: &str, memory: &NodeMemory) -> Option<Problem> {
+pub(crate) fn no_limit_problem(node: &str, memory: &NodeMemory) -> Option<Problem> {
     let MemoryUsage::Unlimited { .. } = memory.usage else { return None };
     let detail = format!(
         "On Redis node {node}, maxmemory is not set, so streams keep a day of acknowledged messages by \

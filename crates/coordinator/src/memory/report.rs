@@ -256,6 +256,7 @@ mod tests {
             rejected_commands,
             evicts_keys: false,
             evicting_policy: None,
+            lacks_persistence: false,
         };
         Reading::from([("a".to_owned(), memory)])
     }

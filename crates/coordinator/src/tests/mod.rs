@@ -128,6 +128,7 @@ pub(crate) fn settings(instance_id: &str) -> CoordinatorSettings {
         tick_interval: Duration::from_millis(50),
         mutex_ttl: Duration::from_secs(1),
         mutex_acquire_timeout: Duration::from_secs(2),
+        allow_data_loss: true,
         ..CoordinatorSettings::new(instance_id)
     }
 }

@@ -46,6 +46,8 @@ pub struct NodeMemory {
     pub evicts_keys: bool,
     /// Its `maxmemory-policy`, if that can evict keys without a TTL, such as shards and metadata.
     pub evicting_policy: Option<String>,
+    /// Whether it is known to be a master with neither an append-only file nor a replica.
+    pub lacks_persistence: bool,
 }
 
 /// Returns whether a `maxmemory-policy` can evict shards and group metadata.

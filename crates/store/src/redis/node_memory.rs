@@ -96,6 +96,9 @@ impl NodeMemory {
             rejected_commands: parse_rejected_commands(info).unwrap_or(0),
             evicts_keys: policy.is_some_and(|policy| policy != "noeviction"),
             evicting_policy: policy.filter(|policy| evicts_any_key(policy)).map(str::to_owned),
+            lacks_persistence: field(info, "role") == Some("master")
+                && field(info, "aof_enabled") == Some("0")
+                && field(info, "connected_slaves") == Some("0"),
         }
     }
 }

@@ -1,18 +1,15 @@
 //! Checks memory and persistence.
 
 use redis::Value;
-use rsc_coordinator::diagnostics::offline::{eviction_problem, memory_problem};
+use rsc_coordinator::diagnostics::offline::{
+    ENABLE_APPEND_ONLY_FILE, eviction_problem, memory_problem, persistence_problem,
+};
 use rsc_store::{NodeMemory, RedisNode, StoreError};
 
 use super::format::addresses;
-use super::query::{Info, Queried, ServerInfo, rejection_reason};
+use super::query::{Info, ServerInfo, rejection_reason};
 use super::report::Report;
 use crate::cli::maintenance::RedisContext;
-
-/// The order matters: a server that starts with the setting loads the append-only file, and ignores its snapshot.
-const ENABLE_APPEND_ONLY_FILE: &str = "run CONFIG SET appendonly yes first, and wait until INFO persistence shows \
-     aof_rewrite_in_progress:0 and aof_rewrite_scheduled:0; only then set it in redis.conf, or a restart loses \
-     all data";
 
 /// Checks the eviction policy.
 pub(super) fn eviction(servers: &[ServerInfo], report: &mut Report) {
@@ -48,14 +45,13 @@ pub(super) fn memory(servers: &[ServerInfo], full_servers: &[&str], report: &mut
 pub(super) fn persistence(servers: &[ServerInfo], report: &mut Report) {
     let mut healthy = Vec::new();
     for server in servers {
-        let address = server.address();
+        let mark = report.mark();
         match &server.info {
-            Err(reason) => report.unknown("persistence", address, format!("INFO: {reason}")),
-            Ok(info) => {
-                if check_persistence(address, info, &server.setting("save"), report) {
-                    healthy.push(server);
-                }
-            }
+            Err(reason) => report.unknown("persistence", server.address(), format!("INFO: {reason}")),
+            Ok(info) => check_persistence(server.address(), info, &server.memory, report),
+        }
+        if report.is_clean_since(mark) {
+            healthy.push(server);
         }
     }
     if !healthy.is_empty() {
@@ -67,11 +63,8 @@ pub(super) fn persistence(servers: &[ServerInfo], report: &mut Report) {
     }
 }
 
-/// Returns `true` if there is nothing to report.
-fn check_persistence(address: &str, info: &Info, save: &Queried<Option<&str>>, report: &mut Report) -> bool {
+fn check_persistence(address: &str, info: &Info, memory: &NodeMemory, report: &mut Report) {
     const ID: &str = "persistence";
-    let is_failing = |field: &str| info.get(field).is_some_and(|status| status != "ok");
-    let mut failing = false;
     for (field, problem) in [
         ("rdb_last_bgsave_status", "the last snapshot (BGSAVE) failed; writes may be rejected (MISCONF)"),
         (
@@ -80,8 +73,7 @@ fn check_persistence(address: &str, info: &Info, save: &Queried<Option<&str>>, r
         ),
         ("aof_last_bgrewrite_status", "the last rewrite of the append-only file failed"),
     ] {
-        if is_failing(field) {
-            failing = true;
+        if info.get(field).is_some_and(|status| status != "ok") {
             report.error(
                 ID,
                 address,
@@ -90,41 +82,20 @@ fn check_persistence(address: &str, info: &Info, save: &Queried<Option<&str>>, r
             );
         }
     }
-    if failing {
-        return false;
+    if let Some(problem) = persistence_problem(address, memory) {
+        return report.problem(ID, address, &problem);
     }
     match info.get("aof_enabled") {
-        Some("1") => return true,
-        Some(_) => {}
-        None => {
-            report.unknown(ID, address, "INFO has no aof_enabled");
-            return false;
-        }
-    }
-    match save {
-        Err(reason) => {
-            let reason = format!(
-                "the append-only file is disabled and the snapshot settings cannot be read: {reason}"
-            );
-            report.unknown(ID, address, reason);
-        }
-        Ok(None | Some("")) => report.warning(
+        Some("1") => {}
+        Some(_) => report.warning(
             ID,
             address,
-            "neither the append-only file nor snapshots are enabled: a restart loses all groups \
-             (GROUP_METADATA_MISSING)",
+            "the append-only file is disabled: a master that restarts before it is replaced loses its recent \
+             writes, and erases them on its replicas too",
             ENABLE_APPEND_ONLY_FILE,
         ),
-        Ok(Some(save)) => report.info(
-            ID,
-            address,
-            format!(
-                "snapshots only (save {save}): a restart loses recent writes and triggers a \
-                 metadata correction; to enable the append-only file, {ENABLE_APPEND_ONLY_FILE}"
-            ),
-        ),
+        None => report.unknown(ID, address, "INFO has no aof_enabled"),
     }
-    false
 }
 
 /// Checks that the user `default` may write, wherever the append-only file is enabled.
@@ -190,20 +161,17 @@ mod tests {
     }
 
     #[test]
-    fn persistence_failures_take_precedence_over_settings() {
-        let check = |info: &str, save: Queried<Option<&str>>| {
+    fn reports_failed_writes_and_a_missing_append_only_file() {
+        let check = |info: &str| {
             let mut report = Report::default();
-            let is_fine = check_persistence("a:1", &Info::parse(info), &save, &mut report);
-            assert_eq!(is_fine, report.findings.is_empty());
+            check_persistence("a:1", &Info::parse(info), &NodeMemory::from_info(info), &mut report);
             levels(&report).into_iter().map(|(_, level)| level).collect::<Vec<_>>()
         };
-        let off = "aof_enabled:0\nrdb_last_bgsave_status:ok\naof_last_write_status:ok\n";
-        assert_eq!(check(off, Ok(Some(""))), [Level::Warning]);
-        assert_eq!(check(off, Ok(Some("3600 1"))), [Level::Info]);
-        assert_eq!(check(off, Err("NOPERM".into())), [Level::Unknown]);
-        assert_eq!(check("aof_enabled:1\naof_last_write_status:ok\n", Err("NOPERM".into())), []);
-        assert_eq!(check("aof_enabled:1\naof_last_write_status:err\n", Ok(None)), [Level::Error]);
-        assert_eq!(check("aof_enabled:0\nrdb_last_bgsave_status:err\n", Ok(Some("60 1"))), [Level::Error]);
-        assert_eq!(check("", Ok(None)), [Level::Unknown]);
+        assert_eq!(check("aof_enabled:0\nrole:master\nconnected_slaves:0\n"), [Level::Warning]);
+        assert_eq!(check("aof_enabled:0\nrole:master\nconnected_slaves:1\n"), [Level::Warning]);
+        assert_eq!(check("aof_enabled:1\naof_last_write_status:ok\n"), []);
+        assert_eq!(check("aof_enabled:1\naof_last_write_status:err\n"), [Level::Error]);
+        assert_eq!(check("aof_enabled:0\nrdb_last_bgsave_status:err\n"), [Level::Error, Level::Warning]);
+        assert_eq!(check(""), [Level::Unknown]);
     }
 }

@@ -23,8 +23,7 @@ pub(super) struct ServerInfo {
 /// The shipped users lack `CONFIG GET` on purpose, so granting it is not the advice.
 const CONFIG_DENIED: &str = "CONFIG GET is denied, as intended, because it can reveal passwords";
 
-const SETTINGS: [&str; 10] = [
-    "save",
+const SETTINGS: [&str; 9] = [
     "appendfsync",
     "min-replicas-to-write",
     "min-replicas-max-lag",

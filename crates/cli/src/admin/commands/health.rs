@@ -105,5 +105,6 @@ fn describe(readiness: &str, report: &Report) -> Vec<String> {
     for groups in [&health.degraded_groups, &health.group_warnings] {
         lines.extend(problems::describe_groups(&problems::without_nodes(groups.clone())));
     }
+    lines.extend(health.persistence_problems.iter().flat_map(problems::describe_node));
     lines
 }

@@ -153,14 +153,19 @@ pub(super) fn without_nodes(mut groups: Vec<GroupProblems>) -> Vec<GroupProblems
     groups
 }
 
+/// Describes a problem of a Redis node, as escaped lines.
+pub(super) fn describe_node(problem: &Problem) -> Vec<String> {
+    let mut lines = vec![headline("", problem), escaped(&format!("  {}", problem.detail))];
+    // Its command would print these lines again.
+    lines.extend(problem.next_step.iter().map(|step| escaped(&format!("  next step: {}", step.text))));
+    lines
+}
+
 /// Describes the memory problems of Redis nodes and their largest streams, as escaped lines.
 pub(super) fn describe_nodes(nodes: &[MemoryProblem]) -> Vec<String> {
     let mut lines = Vec::new();
     for MemoryProblem { problem, largest_streams, .. } in nodes {
-        lines.push(headline("", problem));
-        lines.push(escaped(&format!("  {}", problem.detail)));
-        // Its command would print these lines again.
-        lines.extend(problem.next_step.iter().map(|step| escaped(&format!("  next step: {}", step.text))));
+        lines.extend(describe_node(problem));
         for stream in largest_streams {
             let group = stream.consumer_group.as_deref().unwrap_or_default();
             let names = Names { stream: &stream.stream_prefix, group };

@@ -1,0 +1,101 @@
+//! Refuses a new stream on a Redis that would lose its messages, and warns of lesser risks (protocol:
+//! "Group lifecycle").
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use rsc_actors::error::{CoordinatorError, Result};
+use rsc_actors::storage::Storage;
+use rsc_protocol::problems::Problem;
+use rsc_protocol::{ErrorCode, GroupKey, pluralize};
+use rsc_store::{MemoryUsage, NodeMemory, StoreError, report_progress};
+
+use super::default_retention::existing_shards;
+use crate::memory::problems::{eviction_problem, no_limit_problem, persistence_problem};
+
+/// A master that does not reply must not delay the response to a creation that has succeeded.
+const WARNINGS_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Returns the problem with one setting of a node, if it has that problem.
+type Check = fn(&str, &NodeMemory) -> Option<Problem>;
+
+/// Fails if `first_group` would start a stream that has no shard yet, on a Redis that loses messages.
+///
+/// Every master counts, because a resize can put a shard on any of them.
+///
+/// # Errors
+/// `REDIS_NOT_DURABLE`, or `REDIS_UNAVAILABLE` if no master replies.
+pub(super) async fn ensure_durable(
+    storage: &Storage,
+    first_group: &GroupKey,
+    shard_count: u32,
+) -> Result<()> {
+    let Some(messages) = storage.store.message_store() else { return Ok(()) };
+    if storage.settings.allow_data_loss {
+        return Ok(());
+    }
+    let prefix = first_group.stream_prefix();
+    let nodes = match messages.memory_by_node().await {
+        Ok(nodes) => nodes,
+        Err(error @ StoreError::Unavailable(_)) => {
+            return Err(CoordinatorError::store_logged(&error, "check the durability of Redis", prefix));
+        }
+        // Redis hides its settings.
+        Err(_) => return Ok(()),
+    };
+    report_progress();
+    let Some(refusal) = refusal(prefix, &nodes) else { return Ok(()) };
+    // Its messages are already at risk, and a refusal would only add an outage.
+    let is_adoption = !existing_shards(storage, messages, first_group, shard_count).await?.is_empty();
+    if is_adoption { Ok(()) } else { Err(refusal) }
+}
+
+/// Returns an error that names every kind of loss on `nodes`, so that one round of changes cures it.
+fn refusal(prefix: &str, nodes: &BTreeMap<String, NodeMemory>) -> Option<CoordinatorError> {
+    let checks: [Check; 2] = [persistence_problem, eviction_at_limit];
+    let mut causes = Vec::new();
+    let mut cures = Vec::new();
+    for check in checks {
+        let mut problems = nodes.iter().filter_map(|(node, memory)| check(node, memory));
+        let Some(first) = problems.next() else { continue };
+        causes.push(first.detail);
+        cures.extend(first.next_step.map(|step| step.text));
+        let others = problems.count() as u64;
+        if others > 0 {
+            causes.push(format!("The same applies to {}.", pluralize(others, "other master")));
+        }
+    }
+    if causes.is_empty() {
+        return None;
+    }
+    let message = format!("stream {prefix} was not created: {}", causes.join(" ").trim_end_matches('.'));
+    let mut hint = format!(
+        "{}. If you can afford to lose messages, set redis.allow-data-loss = true for the coordinator instead",
+        cures.join(". ")
+    );
+    // A hint continues the sentence of its message.
+    if let Some(initial) = hint.get_mut(..1) {
+        initial.make_ascii_lowercase();
+    }
+    Some(CoordinatorError::new(ErrorCode::RedisNotDurable, message).with_hint(hint))
+}
+
+/// Describes an eviction policy that is in effect. Without `maxmemory`, Redis evicts nothing.
+fn eviction_at_limit(node: &str, memory: &NodeMemory) -> Option<Problem> {
+    eviction_problem(node, memory).filter(|_| matches!(memory.usage, MemoryUsage::Limited { .. }))
+}
+
+/// Returns the settings of Redis that put a group's messages at risk, as the warnings of its creation.
+/// Best effort.
+pub(super) async fn creation_warnings(storage: &Storage) -> Vec<String> {
+    let Some(messages) = storage.store.message_store() else { return Vec::new() };
+    let nodes = tokio::time::timeout(WARNINGS_TIMEOUT, messages.memory_by_node()).await;
+    let Ok(Ok(nodes)) = nodes else { return Vec::new() };
+    let warning = |check: Check| {
+        let problem = nodes.iter().find_map(|(node, memory)| check(node, memory))?;
+        Some(format!("{}. {} {}.", problem.title, problem.detail, problem.next_step?.text))
+    };
+    // A throwaway Redis, as in `rsc dev`, lacks persistence on purpose.
+    let persistence = warning(persistence_problem).filter(|_| !storage.settings.allow_data_loss);
+    [persistence, warning(eviction_problem), warning(no_limit_problem)].into_iter().flatten().collect()
+}
