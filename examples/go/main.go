@@ -88,8 +88,14 @@ func handle(response http.ResponseWriter, request *http.Request) {
 	}
 	var received message[order]
 	if json.Unmarshal(body, &received) != nil || received.Key == "" || received.Data.Amount == nil {
-		// No retry can fix a 422.
-		http.Error(response, "an order needs a key and an amount", http.StatusUnprocessableEntity)
+		// The message is retried, because a newer version of this program may understand it.
+		http.Error(response, "an order needs a key and an amount", http.StatusBadRequest)
+		return
+	}
+	if *received.Data.Amount < 0 {
+		// No retry can help. The message becomes a dead letter, and its key goes on without it.
+		response.Header().Set("Rsc-Dead-Letter", "true")
+		http.Error(response, "the amount is negative", http.StatusUnprocessableEntity)
 		return
 	}
 	data := invoice{Order: received.ID, Amount: *received.Data.Amount}

@@ -20,15 +20,17 @@ async function handle(request) {
   if ("origin" in request.headers) return [403, "web pages may not post here"];
   if (request.headers.authorization !== credentials.authorization) return [401, "wrong secret"];
   const { key, id, data } = await json(request);
-  // No retry can fix a 422.
-  if (!key || !Number.isInteger(data?.amount)) return [422, "an order needs a key and an amount"];
+  // The message is retried, because a newer version of this program may understand it.
+  if (!key || !Number.isInteger(data?.amount)) return [400, "an order needs a key and an amount"];
+  // No retry can help. The message becomes a dead letter, and its key goes on without it.
+  if (data.amount < 0) return [422, "the amount is negative", { "rsc-dead-letter": "true" }];
   await publish("invoice-events", [{ key, data: { order: id, amount: data.amount } }]);
   return [204]; // acknowledges the message
 }
 
 const server = createServer(async (request, response) => {
-  const [status, text] = await handle(request).catch((error) => [500, String(error)]);
-  response.writeHead(status, server.listening ? {} : { connection: "close" }).end(text);
+  const [status, text, headers] = await handle(request).catch((error) => [500, String(error)]);
+  response.writeHead(status, { ...headers, ...(server.listening ? {} : { connection: "close" }) }).end(text);
 }).listen(PORT, HOST);
 
 // Closes the port, and exits once the running requests have ended.

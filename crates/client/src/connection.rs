@@ -19,7 +19,9 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use rsc_redis::{ConnectionSettings, NameStyle, RedisMode, Setting, SettingNames, TlsSettings, split_urls};
+use rsc_redis::{
+    ConnectionSettings, NameStyle, RedisMode, RedisUrl, Setting, SettingNames, TlsSettings, split_urls,
+};
 use serde::Deserialize;
 use url::Url;
 
@@ -169,6 +171,25 @@ impl Connection {
     /// Names the option or variable that is missing or invalid.
     pub fn resolve(&self) -> Result<(CoordinatorSettings, ConnectionSettings), StartError> {
         Ok((self.resolve_coordinator()?, self.resolve_redis()?))
+    }
+
+    /// Returns whether the client proves its identity to the coordinator or to Redis.
+    ///
+    /// # Errors
+    /// See [`Self::resolve`].
+    pub fn has_credentials(&self) -> Result<bool, StartError> {
+        let (coordinator, redis) = self.resolve()?;
+        let has_login = |url: &Url| !url.username().is_empty() || url.password().is_some();
+        let has_redis_login = |url: &String| {
+            url.parse::<RedisUrl>().is_ok_and(|url| url.username().is_some() || url.password().is_some())
+        };
+        Ok(!matches!(coordinator.credentials.0, Kind::Anonymous)
+            || coordinator.urls.iter().any(has_login)
+            || redis.username.is_some()
+            || redis.password.is_some()
+            || redis.password_file.is_some()
+            || redis.tls.certificate_file.is_some()
+            || redis.urls.iter().any(has_redis_login))
     }
 
     /// Returns the settings of a client that needs no Redis.

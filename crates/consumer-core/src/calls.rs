@@ -369,7 +369,7 @@ impl Calls {
         self.calls = calls;
     }
 
-    /// Replaces the handler of an overdue call, and lets go of its messages if they hold up their shard.
+    /// Replaces the handler of an overdue call, and lets go of the messages whose keys it can no longer keep.
     fn check_overdue(&mut self, step: &mut Step<'_>, sessions: &mut Sessions, id: CallId, call: &mut Call) {
         let CallStage::Overdue(overdue) = &mut call.stage else { return };
         if overdue.asked_at.is_none_or(|asked_at| step.now < asked_at + CANCELLATION_GRACE) {
@@ -393,7 +393,7 @@ impl Calls {
         }
         let mut scope = OutcomeScope { messages: call.open_tickets, ..OutcomeScope::of(call.attempts()) };
         let Some(outcome) = call.imposed_outcome() else { return };
-        let may_retain = step.consumer.settings.handoff_wait.is_some();
+        let may_retain = !mutant!(OverdueKeyNotRetained);
         for slot in &mut call.attempts {
             let Some(attempt) = slot.take_if(|attempt| !(may_retain && is_protected(sessions, attempt)))
             else {
@@ -672,7 +672,9 @@ fn end_attempt(
     let slot = &attempt.taken.slot;
     match outcome {
         Outcome::Handled => context.note_success(&slot.entry),
-        Outcome::Failed { .. } if scope.messages == 1 => context.note_failure(&slot.entry, !had_failed),
+        Outcome::Failed { .. } | Outcome::Unfinished { is_failure: true, .. } if scope.messages == 1 => {
+            context.note_failure(&slot.entry, !had_failed);
+        }
         // One crash ends many calls, so it counts only for a message that keeps crashing.
         Outcome::Crashed(_) if slot.attempts.is_prime_suspect() => context.note_failure(&slot.entry, true),
         _ => {}

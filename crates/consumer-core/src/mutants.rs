@@ -84,6 +84,8 @@ pub enum Mutant {
     NoDrainDeadline,
     /// The key of an overdue call can start again once its shard has moved.
     OverdueKeyFreed,
+    /// A shard moves on without retaining the keys of its overdue calls.
+    OverdueKeyNotRetained,
     /// A request to skip a backlog also covers the messages that were published after it.
     SkipsLaterMessages,
     /// A message is skipped beside its running call.

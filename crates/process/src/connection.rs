@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
-use rsc_client::connection::{Caller, ConnectionOptions, RedisOptions, Variables};
-use rsc_client::{Credentials, NameStyle};
+use rsc_client::connection::{Caller, Connection, ConnectionOptions, RedisOptions, Variables};
+use rsc_client::{Credentials, NameStyle, StartError};
 
 /// The heading of [`ConnectionArguments`] in grouped help.
 pub const CONNECTION: &str = "Connection";
@@ -114,6 +114,14 @@ impl CoordinatorArguments {
 }
 
 impl ConnectionArguments {
+    /// Returns whether the flags or the variables have credentials for the coordinator or for Redis.
+    ///
+    /// # Errors
+    /// Names the flag or variable that is missing or invalid.
+    pub fn has_credentials(&self) -> Result<bool, StartError> {
+        Connection { options: self.options(), caller: command(None) }.has_credentials()
+    }
+
     /// Returns the flags as the options of a client.
     pub(crate) fn options(&self) -> ConnectionOptions {
         let flags = self.clone();

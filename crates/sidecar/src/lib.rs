@@ -25,13 +25,14 @@ use rsc_process::args::UsageError;
 use rsc_process::client::consumer_arguments::{CONSUMING, ConsumerArguments};
 use rsc_process::client::consumer_log::{ConsumerLog, LogArguments};
 use rsc_process::client::producer_arguments::ProducerArguments;
+use rsc_process::client::start_error;
 use rsc_process::client::status::{MONITORING, StatusArguments};
 use rsc_process::connection::{CONNECTION, ConnectionArguments};
 use rsc_process::signals::Signals;
 
 use self::forward::Forwarder;
 use self::publish::Publisher;
-use self::secret::Secret;
+use self::secret::{SECRET_ENV, Secret};
 
 const APPLICATION: &str = "Application";
 /// The name of the sidecar's connections in `CLIENT LIST`.
@@ -40,12 +41,14 @@ const CLIENT_NAME: &str = "rsc-sidecar";
 /// Consume and publish over HTTP, for applications in any language.
 ///
 /// Each message of a --forward stream is posted to your application as JSON. A complete 2xx response
-/// acknowledges it, 422 is a permanent failure, and 429 or 503 with Retry-After delays its key.
-/// Anything else is a failure. While the application refuses connections or fails --health-url, other
+/// acknowledges it, 422 with the header Rsc-Dead-Letter: true makes it a dead letter, and 429 or 503
+/// with Retry-After delays its key. Anything else is a failure, and is retried. After a 504, the retry
+/// waits for --handler-timeout. While the application refuses connections or fails --health-url, other
 /// consumers get the shards. The options for consuming and failures apply to each stream separately.
 ///
 /// With --listen, your application publishes to any stream by posting to /publish/STREAM. If
-/// RSC_SIDECAR_SECRET is set, requests in both directions carry it as a bearer token.
+/// RSC_SIDECAR_SECRET is set, requests in both directions carry it as a bearer token. A sidecar that
+/// has credentials does not listen without it.
 ///
 /// SIGTERM or SIGINT finishes the running deliveries, releases all shards, and only then stops
 /// publishing; a second signal exits immediately. SIGHUP is ignored unless it runs on a terminal.
@@ -65,8 +68,8 @@ pub struct SidecarArguments {
     /// --group, write STREAM/GROUP=URL
     #[arg(long, value_name = "STREAM=URL", help_heading = APPLICATION)]
     forward: Vec<String>,
-    /// Accept POST /publish/STREAM at this address, such as 127.0.0.1:9000; any but a loopback address
-    /// needs a secret in RSC_SIDECAR_SECRET
+    /// Accept POST /publish/STREAM at this address, such as 127.0.0.1:9000; it needs a secret in
+    /// RSC_SIDECAR_SECRET, unless the address is a loopback address and the sidecar has no credentials
     #[arg(long, value_name = "ADDRESS", help_heading = APPLICATION)]
     listen: Option<SocketAddr>,
     /// Release the shards while this http:// URL is unhealthy; it is if a GET gives no 2xx within 5 s,
@@ -126,7 +129,7 @@ async fn serve(arguments: &SidecarArguments) -> anyhow::Result<ExitCode> {
     let secret = Secret::from_env()?;
     let health_url = arguments.health_url.as_deref();
     let (group, forwards) = arguments.group_and_forwards()?;
-    let forwarder = Forwarder::new(&forwards, health_url, secret.as_ref())?;
+    let forwarder = Forwarder::new(&forwards, health_url, secret.as_ref(), &arguments.consumer)?;
     let forwarder = Arc::new(forwarder);
     let readiness = arguments.status.serve()?;
     let log = tokio::select! {
@@ -181,11 +184,33 @@ async fn serve(arguments: &SidecarArguments) -> anyhow::Result<ExitCode> {
     Ok(exit_code?)
 }
 
+/// Refuses a listener through which a caller could publish although it cannot reach or log in to the servers.
+fn check_listening_without_secret(
+    address: SocketAddr,
+    connection: &ConnectionArguments,
+) -> anyhow::Result<()> {
+    let reason = if !address.ip().to_canonical().is_loopback() {
+        format!("{address} is not a loopback address")
+    } else if connection.has_credentials().map_err(start_error)? {
+        "every local process could publish with the sidecar's credentials".to_owned()
+    } else {
+        return Ok(());
+    };
+    let message = format!(
+        "--listen: {reason}, so {SECRET_ENV} must be set; generate a secret with `openssl rand -hex 32`, and \
+         give it to the application too"
+    );
+    Err(UsageError::new(message).into())
+}
+
 fn start_publisher(
     arguments: &SidecarArguments,
     secret: Option<Secret>,
 ) -> anyhow::Result<Option<Publisher>> {
     let Some(address) = arguments.listen else { return Ok(None) };
+    if secret.is_none() {
+        check_listening_without_secret(address, &arguments.connection)?;
+    }
     let command_timeout = arguments.consumer.command_timeout;
     let builder = arguments.producer.builder(&arguments.connection, CLIENT_NAME);
     // The longest call: see `ProducerBuilder::publish_timeout`.

@@ -36,14 +36,14 @@ async fn read_status(connection: &mut TcpStream) -> String {
     head.split(' ').nth(1).unwrap().to_owned()
 }
 
-/// Checks that `application` publishes an invoice for each order, rejects one without an amount, web
-/// pages and callers without the secret, and finishes its requests on SIGTERM.
+/// Checks that `application` publishes an invoice for each order, gives up one with a negative amount,
+/// rejects web pages and callers without the secret, and finishes its requests on SIGTERM.
 async fn check(application: &mut Command) {
     const KEY: &str = "caf\u{e9} \"7\"";
     let fixture = Fixture::new(1).await;
     Stream::create(&fixture.daemon.api(), "invoice-events", 1, &["accounting"]).await;
     let mut ids: Vec<String> = Vec::new();
-    for data in [r#"{"amount":12}"#, r#"{"note": "rush", "amount": 5}"#, r#""no amount""#] {
+    for data in [r#"{"amount":12}"#, r#"{"note": "rush", "amount": 5}"#, r#"{"amount":-1}"#] {
         ids.push(fixture.redis.command(&["XADD", "orders:0", "*", "rsc-key", KEY, "data", data]).await);
     }
     let port = free_port();
@@ -59,6 +59,8 @@ async fn check(application: &mut Command) {
     assert_eq!(post(port, &format!("{ORIGIN}authorization: Bearer {SECRET}\r\n"), ORDER).await, 403);
     assert_eq!(post(port, "authorization: Bearer wrong\r\n", ORDER).await, 401);
     assert_eq!(post(port, "", ORDER).await, 401);
+    let unparsable = ORDER.replace(r#"{"amount":1}"#, r#"{"amount":"1"}"#);
+    assert_eq!(post(port, &format!("authorization: Bearer {SECRET}\r\n"), &unparsable).await, 400);
     let read = async |key: &str, field: &str| -> Vec<String> {
         let entries: Vec<(String, BTreeMap<String, String>)> =
             fixture.redis.command(&["XRANGE", key, "-", "+"]).await;
@@ -72,7 +74,7 @@ async fn check(application: &mut Command) {
     let invoice = |id: &str, amount: u32| json!({"order": format!("{id}@0"), "amount": amount});
     assert_eq!(invoices, [invoice(&ids[0], 12), invoice(&ids[1], 5)]);
     assert_eq!(read("invoice-events:0", "rsc-key").await, [KEY; 2]);
-    assert_eq!(read("orders:g:dlq", "rsc-error").await, ["HTTP 422: an order needs a key and an amount"]);
+    assert_eq!(read("orders:g:dlq", "rsc-error").await, ["HTTP 422: the amount is negative"]);
 
     // The interim response shows that the request is running when the signal arrives.
     let mut running = TcpStream::connect(("127.0.0.1", port)).await.unwrap();

@@ -12,6 +12,7 @@ use crate::cli::fixture::{Fixture, finish, spawn};
 use crate::support::{pending_entries, wait_until_acked};
 
 const SECRET: &str = "a-secret-of-the-forwarding-test";
+const REJECTION: &str = "invalid card 4111111111111111";
 const TRACEPARENT: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
 
 /// A stream with one shard, and the port of an application.
@@ -158,12 +159,18 @@ async fn response_decides_what_happens_to_the_message() {
     let forwarding = Forwarding::new().await;
     let twice = |response: Value| json!([response, response]);
     let delayed = |status: u16, delay: &str| json!({"status": status, "headers": {"retry-after": delay}});
+    let dead_letter = |status: u16, value: &str| json!({"status": status, "headers": {"rsc-dead-letter": value}, "body": REJECTION});
+    let rejected = format!("HTTP 422: {REJECTION}");
     let endless_error = format!("HTTP 500: {}", "x".repeat(1_000));
     // The key, the responses, the `deliveries` of each request, and the start of the dead letter's error.
-    let cases: [(&str, Value, &[u64], Option<&str>); 12] = [
+    let cases: [(&str, Value, &[u64], Option<&str>); 16] = [
         ("large success", json!([{"status": 200, "body": "large"}]), &[1], None),
         ("stalled success", twice(json!({"status": 200, "body": "late"})), &[1, 2], Some("timed out")),
-        ("permanent", json!([{"status": 422, "body": "no amount"}]), &[1], Some("HTTP 422: no amount")),
+        ("permanent", json!([dead_letter(422, "true")]), &[1], Some(&rejected)),
+        ("status alone", json!([{"status": 422, "body": REJECTION}]), &[1, 2], None),
+        ("header alone", json!([dead_letter(500, "true")]), &[1, 2], None),
+        ("header that says no", json!([dead_letter(422, "false")]), &[1, 2], None),
+        ("gateway timeout", twice(json!({"status": 504, "body": REJECTION})), &[1, 2], Some("HTTP 504")),
         ("delayed", json!([delayed(429, "1"), delayed(503, "0")]), &[1, 1, 1], None),
         ("busy", twice(json!({"status": 503})), &[1, 2], Some("HTTP 503")),
         ("malformed delay", twice(delayed(429, "soon")), &[1, 2], Some("HTTP 429")),
@@ -178,7 +185,8 @@ async fn response_decides_what_happens_to_the_message() {
         forwarding.publish(key, responses.clone()).await;
     }
     let _application = forwarding.start_application();
-    let _sidecar = forwarding.start_sidecar(&["--max-deliveries", "2", "--handler-timeout", "2s"]);
+    let _sidecar =
+        forwarding.start_sidecar(&["--max-deliveries=2", "--handler-timeout=2s", "--log-filter=debug"]);
     forwarding.requests(cases.len()).await;
     wait_until_acked(&forwarding.fixture.redis, 1).await;
 
@@ -192,7 +200,64 @@ async fn response_decides_what_happens_to_the_message() {
     let delayed = requests.iter().filter(|request| request["body"]["key"] == "delayed");
     let times: Vec<u64> = delayed.map(|request| request["atMs"].as_u64().unwrap()).collect();
     assert!(times[1] - times[0] >= 1_000, "{times:?}");
-    assert!(!forwarding.fixture.stderr().contains(SECRET));
+    let log = forwarding.fixture.stderr();
+    assert!(log.contains("HTTP 422") && !log.contains(REJECTION) && !log.contains(SECRET), "{log}");
+}
+
+#[tokio::test]
+async fn key_waits_out_a_gateway_timeout_in_the_next_sidecar_too() {
+    let forwarding = Forwarding::new().await;
+    forwarding.publish("job", json!([{"status": 504}])).await;
+    forwarding.publish("ended", json!([{"status": 504, "headers": {"retry-after": "0"}}])).await;
+    let _application = forwarding.start_application();
+    let mut first = forwarding.start_sidecar(&["--handler-timeout=10s", "--concurrency=1"]);
+    assert_eq!(deliveries(&forwarding.requests(3).await, "ended"), [1, 2]);
+    first.signal(Signal::TERM);
+    assert_eq!(finish(first).await.0, Some(0));
+
+    let _second = forwarding.start_sidecar(&[]);
+    forwarding.publish("other", json!([])).await;
+    let requests = forwarding.requests(5).await;
+    assert_eq!(deliveries(&requests, "job"), [1, 2]);
+    let time_of =
+        |index: usize| requests[index]["atMs"].as_u64().unwrap() - requests[0]["atMs"].as_u64().unwrap();
+    assert_eq!(requests[3]["body"]["key"], "other");
+    assert!(time_of(3) < 9_000 && time_of(4) >= 9_500, "{requests:?}");
+}
+
+#[tokio::test]
+async fn overdue_request_retains_its_key_when_a_sidecar_joins_and_delays_no_shutdown() {
+    let forwarding = Forwarding { fixture: Fixture::with_lease(2, 600_000).await, port: free_port() };
+    let publish = async |shard: u32, key: &str, responses: &str| {
+        let command = ["XADD", &format!("orders:{shard}"), "*", "rsc-key", key, "responses", responses];
+        forwarding.fixture.redis.command::<String>(&command).await;
+    };
+    publish(0, "job 0", r#"["hold"]"#).await;
+    publish(1, "job 1", r#"["hold"]"#).await;
+    let _application = forwarding.start_application();
+    let mut first = forwarding.start_sidecar(&["--handler-timeout=500ms", "--drain-timeout=100ms"]);
+    forwarding.requests(2).await;
+
+    let mut second = forwarding.start_sidecar(&[]);
+    let is_retained = async || {
+        let fences = [0, 1].map(|shard| rsc_protocol::keys::fence_key("orders", shard));
+        let mut records = 0;
+        for fence in fences {
+            records += forwarding.fixture.redis.command::<u32>(&["HEXISTS", &fence, "retained:g"]).await;
+        }
+        records == 1
+    };
+    wait_until("one shard has moved", is_retained).await;
+    publish(0, "other 0", "[]").await;
+    publish(1, "other 1", "[]").await;
+    let requests = forwarding.requests(4).await;
+    assert_eq!([deliveries(&requests, "job 0"), deliveries(&requests, "job 1")], [[1], [1]]);
+
+    first.signal(Signal::TERM);
+    assert_eq!(finish(first).await.0, Some(3));
+    let requests = forwarding.requests(6).await;
+    assert_eq!([deliveries(&requests, "job 0"), deliveries(&requests, "job 1")], [[1, 2], [1, 2]]);
+    assert!(!second.has_exited());
 }
 
 #[tokio::test]

@@ -1,7 +1,7 @@
 //! `rsc sidecar --listen`.
 
 use std::collections::BTreeMap;
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 use rsc_testkit::{Api, ChildGuard, RawConnection, RawResponse, Stream, wait_until};
 use rustix::process::Signal;
@@ -229,6 +229,28 @@ async fn other_addresses_need_the_secret() {
         assert_eq!(response.status, status, "{authorization}");
     }
     assert_eq!(length(&fixture).await, 1);
+}
+
+#[tokio::test]
+async fn credentials_of_any_kind_need_the_secret() {
+    let fixture = Fixture::new(1).await;
+    let redis_url = fixture.redis.url();
+    let redis_login = redis_url.replace("://", "://app:hunter2@");
+    for variables in [
+        &[("RSC_TOKEN", "hunter2")][..],
+        &[("RSC_USER", "app"), ("RSC_PASSWORD", "hunter2")],
+        &[("RSC_REDIS_PASSWORD", "hunter2")],
+        &[("RSC_REDIS_PASSWORD_FILE", "password")],
+        &[("RSC_REDIS_URL", redis_login.as_str())],
+    ] {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_rsc"));
+        command.args(["sidecar", "--listen=127.0.0.1:0"]).env_remove("RSC_SIDECAR_SECRET");
+        command.env("RSC_COORDINATOR", fixture.daemon.url()).env("RSC_REDIS_URL", &redis_url);
+        command.envs(variables.iter().copied()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        let (exit_code, stderr) = finish(spawn(&mut command)).await;
+        assert_eq!(exit_code, Some(2), "{variables:?}: {stderr}");
+        assert!(stderr.contains("RSC_SIDECAR_SECRET") && !stderr.contains("hunter2"), "{stderr}");
+    }
 }
 
 #[tokio::test]

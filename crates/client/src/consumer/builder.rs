@@ -91,6 +91,7 @@ impl Consumer {
                 max_connections: 512,
                 ack_mode: AckMode::default(),
                 suspended_because: None,
+                logged_error: |error| error,
             },
             concurrency: None,
             wants_will: true,
@@ -169,6 +170,13 @@ impl ConsumerBuilder {
     #[doc(hidden)]
     pub fn without_cancel_requests(mut self) -> Self {
         self.options.core.cancels_on_request = false;
+        self
+    }
+
+    /// Logs only the part of a handler's error that `select` returns. The stored error stays complete.
+    #[doc(hidden)]
+    pub fn logged_error(mut self, select: fn(&str) -> &str) -> Self {
+        self.options.logged_error = select;
         self
     }
 
@@ -283,6 +291,9 @@ impl ConsumerBuilder {
     /// After that it is cancelled, which counts as a failure. Until then, a shard that moves to another
     /// consumer waits for the handler, unless [`handoff_wait`](Self::handoff_wait) is set. The consumer
     /// requests a rebalance timeout that allows this, and logs a warning if it gets a shorter one.
+    ///
+    /// If a handler ignores its cancellation, the shard moves without it. Its key then waits for it, for up to
+    /// that rebalance timeout.
     pub fn handler_timeout(mut self, duration: Duration) -> Self {
         self.options.core.handler_timeout = duration;
         self
@@ -305,8 +316,7 @@ impl ConsumerBuilder {
     ///
     /// After that the shard moves, and each running handler keeps its own key: the new owner processes
     /// all other keys, and continues with that key once the handler has ended. This also applies when
-    /// the consumer is stopping (protocol: "Retained keys"). A handler that ignores its cancellation keeps
-    /// its key too, for up to the rebalance timeout.
+    /// the consumer is stopping (protocol: "Retained keys").
     ///
     /// A shard still waits for a message without a key, and with [`Order::Shard`].
     /// [`on_revoked`](Self::on_revoked) can run before such a handler has ended.

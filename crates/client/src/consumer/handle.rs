@@ -40,7 +40,7 @@ pub(super) type Callbacks = HashMap<Callback, Arc<dyn Fn(Shard) -> BoxFuture<'st
 ///
 /// Call [`stop`](Self::stop) to shut down gracefully. Dropping the last clone loses the shards.
 /// They are reassigned only when the process ends or the consumer times out (15 s by default). A handler
-/// that has outlasted `handoff_wait` is cancelled, and keeps its key until it ends.
+/// whose shard has moved on without it is cancelled, and keeps its key until it ends.
 #[derive(Clone)]
 pub struct Consumer(Arc<Inner>);
 
@@ -285,7 +285,11 @@ impl Consumer {
     pub async fn terminated(&self) -> Result<(), MemberRejected> {
         let member = self.member();
         let member_id = self.member_id().to_owned();
-        let termination = member.work_ended().await;
+        let termination = if member.context.options.core.stop_awaits_retained_keys() {
+            member.work_ended().await
+        } else {
+            member.terminated().await
+        };
         if let Termination::Rejected { status, reason } = termination {
             return Err(MemberRejected::Protocol { member_id, status, reason });
         }
@@ -383,7 +387,9 @@ impl Inner {
                 "leave not confirmed; shards are reassigned when this consumer times out"
             );
         }
-        self.wait_for_retained_handlers().await;
+        if self.member.context.options.core.stop_awaits_retained_keys() {
+            self.wait_for_retained_handlers().await;
+        }
         self.member.abort();
         // Wait for `on_lost`, but not again for callbacks that have already timed out.
         let is_awaited = |session: &SessionStatus| !drain_timed_out || session.phase == Phase::Lost;

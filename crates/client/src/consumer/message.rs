@@ -98,6 +98,19 @@ impl Declined {
     }
 }
 
+/// A handler error that says that the handler's work may still be going on, as behind a proxy that has timed out.
+///
+/// Neither the retry nor any other message of the key starts for `remaining`, even if the shard moves.
+#[doc(hidden)]
+#[derive(Debug, Error)]
+#[error("{error}")]
+pub struct Unfinished {
+    pub error: String,
+    pub remaining: Duration,
+    /// False if the message is not to blame.
+    pub is_failure: bool,
+}
+
 /// An error decoding a message field.
 #[derive(Debug, Error)]
 pub enum DecodeError {

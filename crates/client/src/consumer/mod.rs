@@ -76,6 +76,8 @@ pub use rsc_consumer_core::Order;
 pub use self::builder::{ConsumerBuilder, DEFAULT_CONCURRENCY};
 pub use self::handle::{Consumer, Receiver, Shard, StopReport};
 pub use self::health::{FailingMessage, Health, MemberHealth, ShardHealth};
+#[doc(hidden)]
+pub use self::message::Unfinished;
 pub use self::message::{BoxError, Declined, DecodeError, Message, Permanent};
 pub use self::message_builder::MessageBuilder;
 pub use self::options::AckMode;

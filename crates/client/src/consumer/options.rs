@@ -25,6 +25,7 @@ pub(crate) struct Options {
     pub(crate) ack_mode: AckMode,
     /// The reason for which the consumer starts suspended, if it does.
     pub(crate) suspended_because: Option<String>,
+    pub(crate) logged_error: fn(&str) -> &str,
 }
 
 impl Options {

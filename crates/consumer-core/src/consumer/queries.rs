@@ -90,11 +90,14 @@ impl ConsumerCore {
         self.sessions.iter().any(Session::has_handoff)
     }
 
-    /// Returns whether some sessions or retained keys remain, and all of them wait for a handler that has
-    /// ignored its cancellation.
+    /// Returns whether the shutdown waits for some sessions or retained keys, and all of them wait for a handler
+    /// that has ignored its cancellation.
     #[must_use]
     pub fn has_only_stuck_handlers(&self, now: Duration) -> bool {
-        let remains = |session: &&Session| session.is_active(&self.consumer) || session.has_handoff();
+        let awaits_handoffs = self.consumer.settings.stop_awaits_retained_keys();
+        let remains = |session: &&Session| {
+            session.is_active(&self.consumer) || (awaits_handoffs && session.has_handoff())
+        };
         let mut remaining = self.sessions.iter().filter(remains).peekable();
         remaining.peek().is_some() && remaining.all(|session| session.is_stuck(&self.consumer, now))
     }

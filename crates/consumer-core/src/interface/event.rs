@@ -126,6 +126,14 @@ pub enum Outcome {
     Declined(Duration),
     /// The handler was stopped for this reason. The attempt counts, but is no failure.
     Interrupted(Arc<str>),
+    /// The handler has given up waiting for its work, which may go on for `remaining`. The key waits that long,
+    /// also in the shard's next owner. Only a call with one message can end like this.
+    Unfinished {
+        error: Arc<str>,
+        remaining: Duration,
+        /// If false, the attempt counts as interrupted.
+        is_failure: bool,
+    },
     /// A request has cancelled the call. The attempt does not count.
     CancelledOnRequest,
     /// The process that ran the handler has died with this error.

@@ -153,8 +153,8 @@ impl Lease {
         self.cancelled_at.is_none() && (self.is_owned() || is_retained())
     }
 
-    /// Returns whether a consumer with `handoff_wait` keeps an overdue message's key from other consumers,
-    /// by owning its shard or by retaining it.
+    /// Returns whether the consumer keeps an overdue message's key from other consumers, by owning its shard
+    /// or by retaining it.
     #[must_use]
     pub fn protects_overdue(&self, id: EntryId) -> bool {
         !self.has_given_up_overdue && (self.is_owned() || self.record_expiry(id).is_some())

@@ -118,6 +118,14 @@ impl Settings {
         self.drain_timeout.unwrap_or(default)
     }
 
+    /// Returns whether a shutdown waits for the calls that retain their keys.
+    ///
+    /// Without `handoff_wait`, only overdue calls do that. Their results no longer count, and they may never end.
+    #[must_use]
+    pub fn stop_awaits_retained_keys(&self) -> bool {
+        self.handoff_wait.is_some()
+    }
+
     /// Returns the most memory that a batch of keys which are not fresh may use, in bytes.
     ///
     /// The windows have half of the memory. If a few long calls held it, the other handlers would idle.

@@ -6,7 +6,7 @@
 //! | Value | Meaning |
 //! | --- | --- |
 //! | Delivery count | The attempts that have started |
-//! | Consumer name | The [`AttemptStage`] of the last one, how the others ended, and the time of failing |
+//! | Consumer name | The [`AttemptStage`] of the last one, how the others ended, the time of failing, and any longer delay |
 //! | Idle time | The part of the retry delay that has passed |
 //!
 //! `XREADGROUP` sets the count to 1 even if the message never reaches a handler. With `max_deliveries`,
@@ -36,7 +36,7 @@ pub struct StoredAttempts {
 
 /// The end of a consumer name, such as `:waiting` or `:running-2-1`.
 ///
-/// The numbers are in this order, and all but the last are the fields of [`Attempts`] with the same names. Zeros
+/// The numbers are in this order, and the first four are the fields of [`Attempts`] with the same names. Zeros
 /// at the end are left out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Suffix {
@@ -48,6 +48,9 @@ struct Suffix {
     /// The least time for which the message had been failing when the entry's idle time was zero, or 0 if that is
     /// unknown. The number of failures proves no time, because delays can be ended or reconfigured.
     failing_seconds: u64,
+    /// The length of the delay if it is longer than the retry policy's, or else 0. It is a power of two, because
+    /// each value is a consumer name in Redis. The idle time makes up for the rounding.
+    delay_seconds: u32,
 }
 
 /// How far a message's last attempt has got.
@@ -69,10 +72,12 @@ impl StoredAttempts {
         if attempts.count == 0 {
             return StoredAttempts { count: uncounted_reads(policy), ..StoredAttempts::READ };
         }
-        let passed = policy.delay_after(attempts).saturating_sub(attempts.retry_at.saturating_sub(now));
+        let remaining = attempts.retry_at.saturating_sub(now);
+        let suffix = Suffix::new(attempts, AttemptStage::Waiting, remaining, policy);
+        let passed = suffix.full_delay(attempts, policy).saturating_sub(remaining);
         StoredAttempts {
             count: attempts.count,
-            suffix: Some(Suffix::new(attempts, AttemptStage::Waiting, policy)),
+            suffix: Some(suffix),
             idle_ms: u64::try_from(passed.as_millis()).unwrap_or(0),
         }
     }
@@ -88,7 +93,7 @@ impl StoredAttempts {
     }
 
     fn started(attempts: &Attempts, stage: AttemptStage, policy: &RetryPolicy) -> Self {
-        let suffix = Some(Suffix::new(attempts, stage, policy));
+        let suffix = Some(Suffix::new(attempts, stage, Duration::ZERO, policy));
         StoredAttempts { count: attempts.count.saturating_add(1), suffix, idle_ms: 0 }
     }
 
@@ -104,12 +109,6 @@ impl StoredAttempts {
 impl AttemptStage {
     const ALL: [AttemptStage; 3] = [AttemptStage::Running, AttemptStage::Stopping, AttemptStage::Waiting];
 
-    /// Returns the time of failing that passes between an idle time of zero and the next attempt.
-    fn retry_delay(self, attempts: &Attempts, policy: &RetryPolicy) -> Duration {
-        let follows_failure = self == AttemptStage::Waiting && attempts.crashes == 0;
-        if follows_failure { policy.delay(attempts.failures()) } else { Duration::ZERO }
-    }
-
     fn name(self) -> &'static str {
         match self {
             AttemptStage::Running => "running",
@@ -120,13 +119,40 @@ impl AttemptStage {
 }
 
 impl Suffix {
-    fn new(attempts: &Attempts, stage: AttemptStage, policy: &RetryPolicy) -> Self {
+    /// `remaining` is the time until the next attempt may start.
+    fn new(attempts: &Attempts, stage: AttemptStage, remaining: Duration, policy: &RetryPolicy) -> Self {
         let Attempts { interrupted, crashes, others_succeed_since, stops, .. } = *attempts;
-        let failing_time = attempts.failing_at_retry.saturating_sub(stage.retry_delay(attempts, policy));
+        // Each owner works out the wait after a crash from its own lease.
+        let is_extended = crashes == 0 && remaining > policy.delay_after(attempts);
+        let delay_seconds = if is_extended { seconds_as_power_of_two(remaining) } else { 0 };
+        let suffix = Suffix {
+            stage,
+            interrupted,
+            crashes,
+            others_succeed_since,
+            stops,
+            failing_seconds: 0,
+            delay_seconds,
+        };
+        let failing_time = attempts.failing_at_retry.saturating_sub(suffix.failing_delay(attempts, policy));
         let limit = policy.retry_for.unwrap_or_default().as_secs();
         let step = limit.div_ceil(FAILING_TIME_STEPS).max(1);
         let failing_seconds = limit.min(failing_time.as_secs() / step * step);
-        Suffix { stage, interrupted, crashes, others_succeed_since, stops, failing_seconds }
+        Suffix { failing_seconds, ..suffix }
+    }
+
+    /// Returns the time between an idle time of zero and the next attempt of a waiting message.
+    fn full_delay(&self, attempts: &Attempts, policy: &RetryPolicy) -> Duration {
+        match self.delay_seconds {
+            0 => policy.delay_after(attempts),
+            seconds => Duration::from_secs(seconds.into()),
+        }
+    }
+
+    /// Returns the time of failing that passes between an idle time of zero and the next attempt.
+    fn failing_delay(&self, attempts: &Attempts, policy: &RetryPolicy) -> Duration {
+        let follows_failure = self.stage == AttemptStage::Waiting && attempts.crashes == 0;
+        if follows_failure { self.full_delay(attempts, policy) } else { Duration::ZERO }
     }
 
     fn parse(consumer_name: &str) -> Option<Self> {
@@ -141,8 +167,15 @@ impl Suffix {
             others_succeed_since: NonZeroU16::new(next_number()?),
             stops: next_number()?,
             failing_seconds: parts.next().unwrap_or("0").parse().ok()?,
+            delay_seconds: parts.next().unwrap_or("0").parse().ok()?,
         })
     }
+}
+
+/// Rounds a time up to a number of seconds that is a power of two.
+fn seconds_as_power_of_two(time: Duration) -> u32 {
+    let seconds = u32::try_from(time.as_nanos().div_ceil(1_000_000_000)).ok();
+    seconds.and_then(u32::checked_next_power_of_two).unwrap_or(u32::MAX)
 }
 
 impl fmt::Display for Suffix {
@@ -155,6 +188,7 @@ impl fmt::Display for Suffix {
             others_succeed_since.into(),
             self.stops.into(),
             self.failing_seconds,
+            self.delay_seconds.into(),
         ];
         let length = numbers.iter().rposition(|number| *number > 0).map_or(0, |last| last + 1);
         numbers[..length].iter().try_for_each(|number| write!(formatter, "-{number}"))
@@ -177,7 +211,7 @@ pub(crate) fn attempts_of(
         None if row.consumer.is_empty() => return Attempts { count: row.count, ..Attempts::default() },
         None => (
             row.count.saturating_sub(uncounted_reads(policy)),
-            Suffix::new(&Attempts::default(), AttemptStage::Running, policy),
+            Suffix::new(&Attempts::default(), AttemptStage::Running, Duration::ZERO, policy),
         ),
     };
     if count == 0 {
@@ -192,13 +226,13 @@ pub(crate) fn attempts_of(
         ..Attempts::default()
     };
     if suffix.failing_seconds > 0 {
-        let delay = suffix.stage.retry_delay(&attempts, policy);
+        let delay = suffix.failing_delay(&attempts, policy);
         attempts.failing_at_retry = Duration::from_secs(suffix.failing_seconds).saturating_add(delay);
     }
     if suffix.stage == AttemptStage::Waiting {
         // The idle time is negative if the Redis clock went back.
         let idle = Duration::from_millis(u64::try_from(row.idle).unwrap_or(0));
-        attempts.retry_at = now + policy.delay_after(&attempts).saturating_sub(idle);
+        attempts.retry_at = now + suffix.full_delay(&attempts, policy).saturating_sub(idle);
     } else if is_own(row, own_name) {
         attempts.record(AttemptEnd::Interrupted);
     } else if suffix.stage == AttemptStage::Stopping && !attempts.is_next_stop_a_crash() {
@@ -272,6 +306,19 @@ mod tests {
             read_back(StoredAttempts::running(&failed, &POLICY), WRITER, &POLICY),
             Attempts { crashes: 0, ..crashed }
         );
+    }
+
+    #[test]
+    fn next_owners_continue_a_delay_that_is_longer_than_their_own() {
+        let failed = Attempts { count: 1, retry_at: Duration::from_millis(240_500), ..Attempts::default() };
+        let stored = StoredAttempts::waiting(&failed, &POLICY, Duration::ZERO);
+        assert_eq!(stored.consumer_name(WRITER), "a:1:waiting-0-0-0-0-0-256");
+
+        let second = read_back(stored, NEXT_OWNER, &POLICY);
+        assert_eq!(second, Attempts { retry_at: Duration::from_millis(239_500), ..failed });
+        let stored = StoredAttempts::waiting(&second, &POLICY, Duration::from_secs(200));
+        assert_eq!(read_back(stored, THIRD_OWNER, &POLICY).retry_at, Duration::from_millis(38_500));
+        assert_eq!(StoredAttempts::running(&failed, &POLICY).consumer_name(WRITER), "a:1:running");
     }
 
     #[test]

@@ -1,8 +1,8 @@
 //! Brings a revoked shard to a state in which it can be released (protocol: "Shard handoff").
 //!
 //! A drain waits for the running calls, lets go of the other messages, including those that wait for a
-//! retry, and waits for the acknowledgements. After `handoff_wait`, the calls retain their keys instead.
-//! With that option, so do the calls that ignore their cancellation.
+//! retry, and waits for the acknowledgements. A call that ignores its cancellation retains its key instead.
+//! After `handoff_wait`, so does every other call.
 
 use std::time::Duration;
 
@@ -163,11 +163,15 @@ impl Drain {
     }
 
     fn is_handoff_due(&self, context: &Context<'_>) -> bool {
-        let Some(wait) = context.settings().handoff_wait else { return false };
-        let due = match context.lease().cancelled_at {
+        let due = match (context.lease().cancelled_at, context.settings().handoff_wait) {
+            (None, None) => return false,
+            (None, Some(wait)) => self.since + wait,
+            // A consumer that is stopping keeps the shard instead, because the calls end with its process.
+            (Some(_), None) if context.consumer.stopping_since.is_some() => return false,
+            // A pulled delivery is never cancelled, so it keeps the shard until it is settled.
+            (Some(_), None) if !context.shard().buffer.are_all_calls_overdue() => return false,
             // A handler that obeys its cancellation needs no record.
-            Some(cancelled_at) => cancelled_at + CANCELLATION_GRACE,
-            None => self.since + wait,
+            (Some(cancelled_at), _) => last_cancellation(context, cancelled_at) + CANCELLATION_GRACE,
         };
         context.now >= due
             && context.has_lease()
@@ -248,6 +252,12 @@ impl Drain {
         handoff.start_lease(context, sent_at);
         Some(Drained::Retained(Box::new(handoff)))
     }
+}
+
+/// Returns when the newest running call was cancelled: at its own timeout, or with the drain at `cancelled_at`.
+fn last_cancellation(context: &Context<'_>, cancelled_at: Duration) -> Duration {
+    let running_since = context.shard().newest_running_since().unwrap_or(cancelled_at);
+    cancelled_at.min(running_since + context.settings().handler_timeout)
 }
 
 fn end(context: &mut Context<'_>, end: SessionEnd) -> Drained {

@@ -454,7 +454,9 @@ impl Tasks {
         let end = handoff.advance(context);
         if end == Some(SessionEnd::Abandoned) || context.lease().cancelled_at.is_some() {
             self.end = SessionEnd::Abandoned;
-            note_stop_outcome(context, self.end);
+            if context.settings().stop_awaits_retained_keys() {
+                note_stop_outcome(context, self.end);
+            }
         }
         if end.is_some() {
             self.handoff = None;

@@ -245,7 +245,18 @@ impl Attempt {
             Outcome::Failed { error, kind } => {
                 count_as(HandlerOutcome::from(*kind));
                 self.limit_next_batch(1, scheduler);
-                self.fail(Arc::clone(error), *kind, rules, report)
+                self.fail(Arc::clone(error), *kind, Duration::ZERO, rules, report)
+            }
+            Outcome::Unfinished { error, remaining, is_failure: true } => {
+                count_as(HandlerOutcome::Failed);
+                self.limit_next_batch(1, scheduler);
+                self.fail(Arc::clone(error), FailureKind::Error, *remaining, rules, report)
+            }
+            Outcome::Unfinished { error, remaining, is_failure: false } => {
+                count_as(HandlerOutcome::Cancelled);
+                report(self.put_back_notice(Arc::clone(error)));
+                self.limit_next_batch(1, scheduler);
+                self.interrupt_for(*remaining, rules)
             }
         }
     }
@@ -275,10 +286,26 @@ impl Attempt {
         Next::Settle(Disposition::Retry(delay))
     }
 
+    /// Counts an attempt that was no failure, and whose work may go on for `remaining`.
+    fn interrupt_for(&mut self, remaining: Duration, rules: &Rules) -> Next {
+        let slot = &mut self.taken.slot;
+        // As with a decline, the wait does not count towards `retry_for`.
+        if let Some(failure) = &mut slot.failure {
+            let failing_for = failure.failing_time.at(self.started_at);
+            Arc::make_mut(failure).failing_time = FailingTime::stopped_at(failing_for);
+        }
+        let delay = remaining.max(REQUEUE_DELAY);
+        slot.attempts.record(AttemptEnd::Interrupted);
+        slot.attempts.retry_at = rules.now + delay;
+        Next::Settle(Disposition::Retry(delay))
+    }
+
+    /// Counts a failure, after which the key waits for at least `min_delay`.
     fn fail(
         &mut self,
         error: Arc<str>,
         kind: FailureKind,
+        min_delay: Duration,
         rules: &Rules,
         report: &mut impl FnMut(Notice),
     ) -> Next {
@@ -295,9 +322,14 @@ impl Attempt {
             || rules.policy.gives_up_after_failure(&slot.attempts, failing_for);
         let earlier = slot.failure.replace(Arc::new(Failure { error, is_final, failing_time }));
         if is_final {
-            return self.give_up(report);
+            let next = self.give_up(report);
+            if min_delay.is_zero() {
+                return next;
+            }
+            // The dead letter would let the key's next message start, so it is stored after the delay.
+            return Next::Settle(Disposition::Retry(self.schedule_retry(min_delay, rules)));
         }
-        let delay = self.schedule_retry(rules);
+        let delay = self.schedule_retry(min_delay, rules);
         self.retry(delay, earlier, report)
     }
 
@@ -352,7 +384,7 @@ impl Attempt {
                 if let Some(failure) = &mut self.taken.slot.failure {
                     Arc::make_mut(failure).is_final = false;
                 }
-                Disposition::Retry(self.schedule_retry(rules))
+                Disposition::Retry(self.schedule_retry(Duration::ZERO, rules))
             }
         }
     }
@@ -376,10 +408,10 @@ impl Attempt {
     }
 
     /// Sets the time of the next attempt after a failure, and returns the delay.
-    fn schedule_retry(&mut self, rules: &Rules) -> Duration {
+    fn schedule_retry(&mut self, min_delay: Duration, rules: &Rules) -> Duration {
         let failing_for = self.failing_for(rules);
         let attempts = &mut self.taken.slot.attempts;
-        attempts.retry_at = rules.policy.retry_at(attempts.failures(), rules.now);
+        attempts.retry_at = rules.policy.retry_at(attempts.failures(), rules.now).max(rules.now + min_delay);
         let delay = attempts.retry_at.saturating_sub(rules.now);
         attempts.failing_at_retry = failing_for.saturating_add(delay);
         delay

@@ -502,6 +502,8 @@ fn overdue_call_retains_its_key_until_it_ends_or_the_rebalance_timeout_does() {
             assert!(world.consumers[&consumer].core.has_retained_keys());
             if call_ends {
                 world.end(consumer, overdue, &Outcome::Handled);
+                // The result can wait for the pause after a renewal.
+                world.wait(consumer, SECOND / 10);
             } else {
                 world.wait(consumer, Membership::default().lease + 2 * SECOND);
             }
@@ -511,8 +513,98 @@ fn overdue_call_retains_its_key_until_it_ends_or_the_rebalance_timeout_does() {
 }
 
 #[test]
+fn overdue_call_retains_its_key_without_handoff_wait_and_delays_no_other_key() {
+    for call_ends in [false, true] {
+        let mut world = World::default();
+        let consumer = world.start_with_keys("a");
+        let overdue = world.time_out(consumer);
+        world.handle(consumer, Event::CancellationDelivered(overdue.call));
+        // The rebalance timeout counts from the revocation, however long the call has been overdue.
+        world.wait(consumer, REBALANCE_TIMEOUT);
+        let revoked_at = world.now;
+        world.handle(consumer, Event::ShardRevoked { shard: 0, obstacle: None });
+        assert!(releases(&world.wait(consumer, Settings::default().command_timeout + SECOND / 2)));
+
+        world.wait(consumer, revoked_at + REBALANCE_TIMEOUT - SECOND - world.now);
+        assert!(world.consumers[&consumer].core.has_retained_keys());
+        if call_ends {
+            world.end(consumer, overdue, &Outcome::Handled);
+        } else {
+            world.wait(consumer, 2 * SECOND);
+        }
+        assert!(!world.consumers[&consumer].core.has_retained_keys());
+    }
+}
+
+#[test]
+fn overdue_call_in_shard_order_keeps_its_shard_for_as_long_as_the_rebalance_allows() {
+    let mut world = World { order: Order::Shard, ..World::default() };
+    let consumer = world.start_with_keys("a");
+    let overdue = world.time_out(consumer);
+    world.handle(consumer, Event::CancellationDelivered(overdue.call));
+    world.handle(consumer, Event::ShardRevoked { shard: 0, obstacle: None });
+
+    let membership = Membership { rebalance_timeout: REBALANCE_TIMEOUT, ..Membership::default() };
+    assert!(!releases(&world.wait(consumer, membership.max_drain_time() - SECOND)));
+    assert!(releases(&world.wait(consumer, 2 * SECOND)));
+}
+
+#[test]
+fn shutdown_without_handoff_wait_ignores_a_key_that_an_overdue_call_retains() {
+    let mut world = World::default();
+    let consumer = world.start_with_keys("a");
+    let overdue = world.time_out(consumer);
+    world.handle(consumer, Event::CancellationDelivered(overdue.call));
+    world.handle(consumer, Event::ShardRevoked { shard: 0, obstacle: None });
+    world.wait(consumer, TIMEOUT);
+    world.handle(consumer, Event::StopRequested);
+    world.wait(consumer, TIMEOUT);
+
+    let core = &world.consumers[&consumer].core;
+    assert!(core.has_retained_keys());
+    assert!(!core.has_only_stuck_handlers(world.now));
+    assert_eq!(core.stop_outcomes(), &BTreeMap::new());
+}
+
+#[test]
+fn pulled_delivery_keeps_its_shard_without_handoff_wait() {
+    let mut world = World::default();
+    let consumer = world.start_with_keys("a");
+    world.take(consumer, CallKind::Pull).unwrap();
+    world.handle(consumer, Event::ShardRevoked { shard: 0, obstacle: None });
+    assert!(!releases(&world.wait(consumer, 3 * TIMEOUT)));
+}
+
+#[test]
+fn unfinished_work_holds_up_its_key_and_its_dead_letter_but_no_handler() {
+    for (max_deliveries, is_failure, dead_letters) in
+        [(None, true, 0), (Some(1), true, 1), (Some(1), false, 0)]
+    {
+        let mut world = World { max_deliveries, ..World::default() };
+        let consumer = world.start_with_keys("aabc");
+        let first = world.take(consumer, CallKind::Handler).unwrap();
+        let outcome = Outcome::Unfinished { error: "HTTP 504".into(), remaining: 8 * SECOND, is_failure };
+        world.end(consumer, first, &outcome);
+        let others = [(); CONCURRENCY].map(|()| world.take(consumer, CallKind::Handler).unwrap());
+        for other in others {
+            world.end(consumer, other, &Outcome::Handled);
+        }
+
+        world.wait(consumer, 7 * SECOND);
+        assert_eq!(world.take(consumer, CallKind::Handler), None);
+        assert_eq!(world.consumers[&consumer].acknowledged, [3, 4]);
+
+        world.wait(consumer, 2 * SECOND);
+        let next =
+            world.take(consumer, CallKind::Handler).or_else(|| world.take(consumer, CallKind::Handler));
+        assert!(next.is_some());
+        assert_eq!(world.consumers[&consumer].dead_letter_batches.len(), dead_letters);
+    }
+}
+
+#[test]
 fn overdue_call_does_not_keep_its_shard_if_redis_is_unusable() {
-    let mut world = World { handoff_wait: Some(SECOND), ..World::default() };
+    let mut world = World::default();
     let consumer = world.start_with_keys("a");
     let overdue = world.time_out(consumer);
     world.handle(consumer, Event::CancellationDelivered(overdue.call));

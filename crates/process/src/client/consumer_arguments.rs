@@ -32,7 +32,7 @@ pub struct ConsumerArguments {
     tenant_separator: Option<String>,
     /// Time after which a handler is cancelled and counts as failed
     #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = humantime::parse_duration, help_heading = CONSUMING)]
-    handler_timeout: Duration,
+    pub handler_timeout: Duration,
     /// How long a handler may keep running after SIGTERM or SIGINT; give the process 10 s more to exit
     /// [default: 20s, or --handler-timeout if --handoff-wait is set]
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration, help_heading = CONSUMING)]
@@ -40,7 +40,7 @@ pub struct ConsumerArguments {
     /// How long a shard that moves waits for running handlers; after that, only their own keys wait
     /// [default: until they end]
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration, help_heading = CONSUMING)]
-    handoff_wait: Option<Duration>,
+    pub handoff_wait: Option<Duration>,
     /// Member ID, unique among running consumers; a stable ID moves fewer shards after a
     /// crash [default: host name plus a random suffix]
     #[arg(long, value_name = "ID", help_heading = CONSUMING)]

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use reqwest::header::CONTENT_TYPE;
-use rsc_client::consumer::{BoxError, Consumer, Declined, Interrupted, Permanent};
+use rsc_client::consumer::{BoxError, Consumer, Declined, Interrupted, Permanent, Unfinished};
 use rsc_process::client::counter::Counter;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
@@ -44,6 +44,7 @@ pub(super) struct Application {
     address: String,
     secret: Option<Secret>,
     health: Option<Arc<HealthCheck>>,
+    handler_timeout: Duration,
     /// The running requests.
     running: Counter,
     /// The number of responses so far.
@@ -64,6 +65,7 @@ impl Application {
         url: &Url,
         secret: Option<Secret>,
         health: Option<Arc<HealthCheck>>,
+        handler_timeout: Duration,
     ) -> anyhow::Result<Self> {
         Ok(Application {
             client: http_client(url, |builder| {
@@ -73,6 +75,7 @@ impl Application {
             address: format!("{}:{}", url.host_str().unwrap_or_default(), url.port().unwrap_or(80)),
             secret,
             health,
+            handler_timeout,
             running: Counter::default(),
             responses: AtomicU64::new(0),
             breaks: AtomicU64::new(0),
@@ -86,7 +89,7 @@ impl Application {
     ///
     /// # Errors
     /// See [`response::interpret`]. A message that could not be sent, or that failed while the health
-    /// check did, is [`struct@Declined`].
+    /// check did, is [`struct@Declined`]. If its work may go on, it stays [`Unfinished`], but is no failure.
     pub(super) async fn deliver(&self, url: &Url, exchange: &mut Exchange<'_>) -> Result<(), BoxError> {
         let Some(health) = &self.health else { return self.post(url, exchange, None).await };
         if health.has_hung().await {
@@ -98,7 +101,11 @@ impl Application {
             Err(error) if error.is::<Declined>() || error.is::<Permanent>() || error.is::<Interrupted>() => {
                 Err(error)
             }
-            Err(error) => Err(if health.was_down_since(started_at).await { Declined.into() } else { error }),
+            Err(error) if !health.was_down_since(started_at).await => Err(error),
+            Err(error) => match error.downcast::<Unfinished>() {
+                Ok(unfinished) => Err(Unfinished { is_failure: false, ..*unfinished }.into()),
+                Err(_) => Err(Declined.into()),
+            },
         }
     }
 
@@ -122,13 +129,15 @@ impl Application {
             request = request.bearer_auth(secret);
         }
         let responses_before = self.responses.load(Ordering::Relaxed);
+        let sent_at = Instant::now();
         match exchange.send(request, serde_json::to_vec(&Body::new(message))?).await {
             Ok(response) => {
                 self.responses.fetch_add(1, Ordering::Relaxed);
                 if let Some(delivery) = &mut delivery {
                     delivery.record_status(response.status());
                 }
-                let result = response::interpret(response, secret).await;
+                let time_left = self.handler_timeout.saturating_sub(sent_at.elapsed());
+                let result = response::interpret(response, secret, time_left).await;
                 exchange.finish();
                 match result {
                     Err(error) if error.is::<CutOff>() => Err(self.explain_break(error.to_string()).await),

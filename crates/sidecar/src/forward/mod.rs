@@ -13,13 +13,14 @@ use std::time::Duration;
 
 use anyhow::Context;
 use futures_util::StreamExt;
-use futures_util::future::join_all;
+use futures_util::future::{join, join_all};
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use rsc_client::consumer::{
     BoxError, CallControl, Consumer, ConsumerBuilder, MemberRejected, Message, StopReport,
 };
 use rsc_process::args::UsageError;
+use rsc_process::client::consumer_arguments::ConsumerArguments;
 use rsc_process::client::consumer_log::ConsumerLog;
 use rsc_process::client::start_error;
 use rsc_protocol::Status;
@@ -54,6 +55,8 @@ struct Route {
     url: Url,
     application: Arc<Application>,
     consumer: Mutex<Option<Consumer>>,
+    /// Whether `--handoff-wait` is set, with which the sidecar stays while a request retains its key.
+    stays_for_retained_keys: bool,
     /// Set when the process is about to exit, which closes the overdue requests.
     exiting: SetOnce<()>,
 }
@@ -64,6 +67,7 @@ impl Forwarder {
         forwards: &[String],
         health_url: Option<&str>,
         secret: Option<&Secret>,
+        options: &ConsumerArguments,
     ) -> anyhow::Result<Self> {
         let health_url = health_url.map(|url| parse_url("--health-url", url)).transpose()?;
         let forwards =
@@ -84,7 +88,9 @@ impl Forwarder {
                 None => {
                     let is_checked = checked_origin.as_ref().is_none_or(|origin| *origin == url.origin());
                     let health = health.clone().filter(|_| is_checked);
-                    let application = Arc::new(Application::new(&url, secret.cloned(), health)?);
+                    let application =
+                        Application::new(&url, secret.cloned(), health, options.handler_timeout)?;
+                    let application = Arc::new(application);
                     applications.push(Arc::clone(&application));
                     application
                 }
@@ -94,6 +100,7 @@ impl Forwarder {
                 url,
                 application,
                 consumer: Mutex::default(),
+                stays_for_retained_keys: options.handoff_wait.is_some(),
                 exiting: SetOnce::new(),
             }));
         }
@@ -160,6 +167,7 @@ impl Route {
     ) -> anyhow::Result<Infallible> {
         // The application may still be handling a request after the sidecar has crashed.
         let builder = log.add_callbacks(builder).stream(&self.stream).suspended(WAITING).without_will();
+        let builder = builder.logged_error(response::without_body);
         let shared = Arc::new((Arc::clone(self), Arc::clone(log)));
         let handler = move |message: Message, control: CallControl| {
             let shared = Arc::clone(&shared);
@@ -212,11 +220,13 @@ impl Route {
         let consumer = self.consumer()?;
         consumer.stop().await;
         // The application outlives this process, so an exit would free a retained key beside its handler.
-        consumer.retained_keys_ended().await;
+        if self.stays_for_retained_keys {
+            consumer.retained_keys_ended().await;
+        }
         // An overdue request keeps its shard until the process exits. The sidecar has no will, so the
         // shard would then stay unread for a lease, unless the member leaves first.
         let _ = self.exiting.set(());
-        let _ = timeout(LEAVE_TIMEOUT, consumer.terminated()).await;
+        let _ = timeout(LEAVE_TIMEOUT, join(consumer.terminated(), consumer.retained_keys_ended())).await;
         Some(consumer.stop().await)
     }
 

@@ -1,15 +1,19 @@
 //! Turns the application's response into the result of a handler.
 
+use std::sync::Once;
 use std::time::{Duration, SystemTime};
 
 use reqwest::header::RETRY_AFTER;
 use reqwest::{Response, StatusCode};
-use rsc_client::consumer::{BoxError, Declined, Permanent};
+use rsc_client::consumer::{BoxError, Declined, Permanent, Unfinished};
 use thiserror::Error;
 use tokio::time::timeout;
 
 use super::root_cause;
 
+/// A 422 makes a dead letter only if this header is `true`. Frameworks answer 422 by themselves to a message that
+/// they cannot parse, although the application's next version may.
+const DEAD_LETTER_HEADER: &str = "Rsc-Dead-Letter";
 /// The body of a failure is read only this far and for this long. Beyond that, its connection is closed.
 const MAX_BODY_BYTES: usize = 64 << 10;
 const BODY_TIMEOUT: Duration = Duration::from_millis(250);
@@ -30,11 +34,17 @@ pub(super) struct CutOff {
 
 /// Succeeds if the status is 2xx and the body is complete.
 ///
+/// `time_left` is the rest of the handler timeout, for which the application may still work after a proxy's 504.
+///
 /// # Errors
 /// Returns [`CutOff`] for an incomplete 2xx, and [`struct@Declined`] for 429 or 503 with a valid
-/// `Retry-After`. Any other error has the status and the start of the body, without `secret`. For 422
-/// it is [`Permanent`].
-pub(super) async fn interpret(response: &mut Response, secret: Option<&str>) -> Result<(), BoxError> {
+/// `Retry-After`. Any other error has the status and the start of the body, without `secret`. It is
+/// [`Permanent`] for 422 with [`DEAD_LETTER_HEADER`], and [`Unfinished`] for 504.
+pub(super) async fn interpret(
+    response: &mut Response,
+    secret: Option<&str>,
+    time_left: Duration,
+) -> Result<(), BoxError> {
     let status = response.status();
     if status.is_success() {
         let cut_off = |error| CutOff { code: status.as_u16(), cause: root_cause(error) };
@@ -42,14 +52,33 @@ pub(super) async fn interpret(response: &mut Response, secret: Option<&str>) -> 
     }
     let retry_after = response.headers().get(RETRY_AFTER).and_then(|value| value.to_str().ok());
     let delay = retry_after.and_then(|text| parse_retry_after(text, SystemTime::now()));
-    let body = read_start(response).await;
+    let dead_letter = response.headers().get(DEAD_LETTER_HEADER);
+    let asks_for_dead_letter =
+        dead_letter.is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"true"));
+    let error = describe(status, &read_start(response).await, secret);
     match (status, delay) {
         (StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE, Some(delay)) => {
             Err(Declined::after(delay).into())
         }
-        (StatusCode::UNPROCESSABLE_ENTITY, _) => Err(Permanent::new(describe(status, &body, secret)).into()),
-        _ => Err(describe(status, &body, secret).into()),
+        (StatusCode::UNPROCESSABLE_ENTITY, _) if asks_for_dead_letter => Err(Permanent::new(error).into()),
+        (StatusCode::UNPROCESSABLE_ENTITY, _) => {
+            explain_retry_of_422();
+            Err(error.into())
+        }
+        (StatusCode::GATEWAY_TIMEOUT, _) => {
+            Err(Unfinished { error, remaining: delay.unwrap_or(time_left), is_failure: true }.into())
+        }
+        _ => Err(error.into()),
     }
+}
+
+/// Logs once per process how to ask for a dead letter.
+fn explain_retry_of_422() {
+    static LOGGED: Once = Once::new();
+    LOGGED.call_once(|| {
+        let hint = format!("to make a dead letter, also send the header {DEAD_LETTER_HEADER}: true");
+        tracing::info!(hint, "a 422 alone is retried like any other failure");
+    });
 }
 
 /// Reads a body to its end. The caller limits the time.
@@ -82,6 +111,15 @@ fn describe(status: StatusCode, body: &[u8], secret: Option<&str>) -> String {
     let start: String = text.trim().chars().take(MAX_ERROR_CHARACTERS).map(printable).collect();
     let code = status.as_u16();
     if start.is_empty() { format!("HTTP {code}") } else { format!("HTTP {code}: {start}") }
+}
+
+/// Returns an error without the body that [`describe`] has put into it, which may echo the message.
+pub(super) fn without_body(error: &str) -> &str {
+    let is_status = |text: &str| text.strip_prefix("HTTP ").is_some_and(|code| code.parse::<u16>().is_ok());
+    match error.split_once(':') {
+        Some((start, _)) if is_status(start) => start,
+        _ => error,
+    }
 }
 
 /// Parses an HTTP date, or a number of seconds that may have a fraction.
@@ -117,6 +155,14 @@ mod tests {
         ] {
             assert_eq!(parse_retry_after(text, now), expected, "{text}");
         }
+    }
+
+    #[test]
+    fn log_loses_only_the_body() {
+        let rejection = describe(StatusCode::BAD_REQUEST, b"card: 4111", None);
+        assert_eq!(without_body(&rejection), "HTTP 400");
+        let cut_off = CutOff { code: 200, cause: "connection reset".to_owned() }.to_string();
+        assert_eq!(without_body(&cut_off), cut_off);
     }
 
     #[test]

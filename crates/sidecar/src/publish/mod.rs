@@ -12,7 +12,6 @@ use std::time::Duration;
 use actix_server::ServerHandle;
 use actix_web::web::{self, Data, ServiceConfig};
 use rsc_client::producer::ProducerBuilder;
-use rsc_process::args::UsageError;
 use rsc_process::client::http_server::{self, Connections};
 use rsc_process::client::status::Readiness;
 use rsc_process::log_writer::print_line;
@@ -22,7 +21,7 @@ use tokio::task::JoinHandle;
 use self::budget::Budget;
 use self::producers::{Producers, START_TIMEOUT};
 use self::request::{BODY_TIMEOUT, State};
-use super::secret::{SECRET_ENV, Secret};
+use super::secret::Secret;
 
 /// Further connections wait to be accepted. This leaves files for Redis under a limit of 1,024.
 const MAX_CONNECTIONS: usize = 768;
@@ -39,7 +38,7 @@ pub(super) struct Publisher {
 }
 
 impl Publisher {
-    /// Listens on `address`, which must be a loopback address unless there is a secret.
+    /// Listens on `address`.
     ///
     /// `publish_time` is the longest that a producer takes for one call.
     pub(super) fn start(
@@ -48,11 +47,6 @@ impl Publisher {
         builder: ProducerBuilder,
         publish_time: Duration,
     ) -> anyhow::Result<Self> {
-        if secret.is_none() && !address.ip().to_canonical().is_loopback() {
-            let message =
-                format!("--listen: {address} is not a loopback address, so {SECRET_ENV} must be set");
-            return Err(UsageError::new(message).into());
-        }
         let producers = Arc::new(Producers::new(builder)?);
         let socket = http_server::bind("--listen", address)?;
         let address = socket.local_addr()?;

@@ -93,6 +93,20 @@ impl StreamWorld {
             && self.is_protected(consumer, message.session, message.id)
     }
 
+    /// Returns whether an overdue call has a claim to its key, whatever its consumer has done to protect that.
+    ///
+    /// The claim lasts until the time for its shard's drain has ended. Faults can end it earlier.
+    fn must_keep_key(&self, consumer: usize, message: &CallMessage) -> bool {
+        let state = &self.consumers[consumer];
+        let session = state.sessions.get(&message.session).or(state.removed_sessions.get(&message.session));
+        let Some(session) = session else { return false };
+        let max_drain_time = state.member.membership.max_drain_time();
+        let has_time =
+            session.revoked_at.is_none_or(|time| self.local_time(consumer) < time + max_drain_time);
+        let has_fault = self.plan.faults != FaultMix::None || session.has_lost_state;
+        has_time && !has_fault && session.lease.phase != Phase::Lost && !session.was_suspended
+    }
+
     /// Returns each running message with its consumer and call.
     fn running(&self) -> impl Iterator<Item = (usize, &Call, &CallMessage)> {
         self.live_consumers().flat_map(|(index, consumer)| {
@@ -149,6 +163,9 @@ impl StreamWorld {
                 "overdue-key-waits"
             } else if shares_queue && (other == consumer || self.holds_key(other, call, running)) {
                 "one-handler"
+            } else if call.is_overdue && (has_same_key || shares_queue) && self.must_keep_key(other, running)
+            {
+                "overdue-key-is-retained"
             } else {
                 return None;
             };

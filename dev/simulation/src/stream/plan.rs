@@ -90,6 +90,7 @@ const CONSUMER_MUTANTS: &[ConsumerMutant] = &[
     ConsumerMutant::CrashCountsAsFailure,
     ConsumerMutant::NoDrainDeadline,
     ConsumerMutant::OverdueKeyFreed,
+    ConsumerMutant::OverdueKeyNotRetained,
     ConsumerMutant::SkipsLaterMessages,
     ConsumerMutant::SkipsRunningMessage,
     ConsumerMutant::SkipEndsBeforeBuffering,

@@ -28,6 +28,19 @@ fn no_violation_with_crashes() {
     assert_no_violations(FaultMix::Crash);
 }
 
+/// Only a run without faults checks that an overdue call keeps its key from other processes.
+#[test]
+fn no_violation_with_overdue_calls() {
+    let mut overdue_calls = 0;
+    for seed in 1_000..1_000 + SEEDS {
+        let plan = StreamPlan::new(seed, FaultMix::None);
+        let outcome = run_stream(plan, false);
+        assert_eq!(outcome.violation, None, "{}", replay_hint(plan));
+        overdue_calls += outcome.counts.overdue_calls;
+    }
+    assert!(overdue_calls > 0);
+}
+
 /// Redis loses a resize in every group, and no producer has left its layout in a shard fence.
 #[test]
 fn allows_unread_messages_after_a_lost_activation() {

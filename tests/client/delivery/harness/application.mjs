@@ -22,5 +22,6 @@ async function handle(request) {
 }
 
 createServer(async (request, response) => {
-  response.writeHead(await handle(request).catch(() => 400)).end();
+  const status = await handle(request).catch(() => 400);
+  response.writeHead(status, status === STATUSES.invalid ? { "rsc-dead-letter": "true" } : {}).end();
 }).listen(port, "127.0.0.1");

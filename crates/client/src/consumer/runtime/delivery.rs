@@ -12,8 +12,9 @@ use thiserror::Error;
 
 use super::callbacks::{Interrupted, error_chain};
 use super::driver::{Driver, Handout};
+use crate::clock::MAX_DURATION;
 use crate::consumer::context::Context;
-use crate::consumer::message::{BoxError, Declined, DecodeError, Message, Permanent};
+use crate::consumer::message::{BoxError, Declined, DecodeError, Message, Permanent, Unfinished};
 
 /// A received message, which dereferences to [`Message`].
 ///
@@ -120,6 +121,9 @@ pub(super) fn outcome_of(result: Result<(), BoxError>) -> Outcome {
         return Outcome::Declined(declined.delay());
     }
     let text = error_chain(&error).into();
+    if let Some(&Unfinished { remaining, is_failure, .. }) = error.downcast_ref() {
+        return Outcome::Unfinished { error: text, remaining: remaining.min(MAX_DURATION), is_failure };
+    }
     let kind = match error.downcast_ref::<Interrupted>() {
         // The core ignores the outcome of a call that a request has really cancelled.
         Some(Interrupted::Cancelled | Interrupted::CancelledOnRequest) => {

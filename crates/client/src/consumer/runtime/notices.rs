@@ -80,6 +80,7 @@ fn log_notice(context: &Context, shard: &str, notice: Notice) {
         }
         Notice::RequestFailed(request) => log_failed_request(context, shard, *request),
         Notice::PutBack { entry, reason } => {
+            let reason = (context.options.logged_error)(&reason);
             log!(debug, group, shard, id = entry.id, %reason, "message not handled; it stays pending");
         }
         Notice::KeepsDeclining(entry) => {
@@ -120,13 +121,15 @@ fn log_notice(context: &Context, shard: &str, notice: Notice) {
 }
 
 fn log_failed_attempt(context: &Context, shard: &str, attempt: &FailedAttempt) {
-    let mut line = Line::new(shard, &attempt.entry, &attempt.error);
+    let logged_error = context.options.logged_error;
+    let mut line = Line::new(shard, &attempt.entry, logged_error(&attempt.error));
     let event = match &attempt.consequence {
         Consequence::Retry { deliveries, delay, earlier_error } => {
             line.deliveries = Some(*deliveries);
             line.retry_in = Some(*delay);
-            let is_new =
-                earlier_error.as_ref().is_none_or(|earlier| failure_log::errors_differ(earlier, line.error));
+            let is_new = earlier_error
+                .as_ref()
+                .is_none_or(|earlier| failure_log::errors_differ(logged_error(earlier), line.error));
             if is_new { Event::FirstFailure } else { Event::RepeatedFailure }
         }
         Consequence::DeadLetter { deliveries } => {

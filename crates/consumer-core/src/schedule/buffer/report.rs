@@ -139,6 +139,11 @@ impl Buffer {
         self.queues_in_call().filter_map(|(_, queue)| queue.state().in_call_since()).max()
     }
 
+    /// Returns whether every call that has messages of the shard is overdue.
+    pub(crate) fn are_all_calls_overdue(&self) -> bool {
+        self.queues_in_call().all(|(_, queue)| matches!(queue.state(), QueueState::Overdue { .. }))
+    }
+
     /// Returns the oldest message that has failed, and is running or waits for its retry.
     pub(crate) fn oldest_failure(&self) -> Option<FailedMessage> {
         let failing = KeyState::Failing;

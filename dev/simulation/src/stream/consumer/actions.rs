@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use rsc_consumer_core::{Action, CallId, Cancellation, ConsumerId, Delivered, Event, Notice};
+use rsc_consumer_core::{Action, CallId, Cancellation, ConsumerId, Delivered, Event, Notice, Phase};
 
 use super::connection::Awaited;
-use super::membership::Command;
+use super::membership::{Command, Suspension};
 use super::{ConsumerEvent, Session};
 use crate::stream::world::StreamWorld;
 
@@ -52,6 +52,8 @@ impl StreamWorld {
                     Session {
                         shard,
                         lease: *lease,
+                        revoked_at: None,
+                        was_suspended: state.member.suspension == Some(Suspension::CancelsHandlers),
                         has_lost_state: false,
                         was_interrupted: false,
                         last_read: 0,
@@ -60,14 +62,20 @@ impl StreamWorld {
                 );
             }
             Action::UpdateLease(session, lease) => {
-                state.sessions.entry(session).and_modify(|session| session.lease = *lease);
+                let Some(session) = state.sessions.get_mut(&session) else { return };
+                if session.lease.phase == Phase::Reading && lease.phase != Phase::Reading {
+                    session.revoked_at = Some(clock.read(self.now));
+                }
+                session.lease = *lease;
             }
             Action::RunCallback(session, _) => {
                 let is_slow = self.faults_enabled && self.rng.chance(0.05);
                 let duration = self.rng.between(0, if is_slow { self.params.timing.heartbeat } else { 3 });
                 self.schedule_for(consumer, duration, ConsumerEvent::CallbackEnds(session));
             }
-            Action::RemoveSession(session) => drop(state.sessions.remove(&session)),
+            Action::RemoveSession(session) => {
+                state.removed_sessions.extend(state.sessions.remove_entry(&session))
+            }
             // Every callback ends soon, and each shard is always watched.
             Action::CancelCallback(_) | Action::StartWatching(_) | Action::StopWatching(_) => {}
             Action::HandoffEnded => {}

@@ -33,6 +33,7 @@ impl StreamWorld {
             options,
             member: Member::new(instance_id.clone(), first_sequence, clock_origin),
             sessions: BTreeMap::new(),
+            removed_sessions: BTreeMap::new(),
             calls: BTreeMap::new(),
             workers: Workers::default(),
             requests: BTreeMap::new(),
@@ -131,6 +132,7 @@ impl StreamWorld {
         self.log(|_| format!("consumer {consumer} is suspended for {length}: {suspension:?}"));
         self.consumers[consumer].member.suspension = Some(suspension);
         if suspension == Suspension::CancelsHandlers {
+            self.consumers[consumer].sessions.values_mut().for_each(|session| session.was_suspended = true);
             self.tell_core(consumer, Event::Suspended);
         }
         self.command(consumer, Command::Leave);

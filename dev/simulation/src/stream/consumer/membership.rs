@@ -38,7 +38,7 @@ pub(crate) struct Member {
     /// `None` while the member stays out of its group.
     pub(crate) state: Option<ConsumerState>,
     /// The lease and timing that the core was last told.
-    pub(super) membership: Membership,
+    pub(crate) membership: Membership,
     pub(super) suspension: Option<Suspension>,
     /// The sequence of the last heartbeat, or the one to start from.
     sequence: u64,

@@ -58,6 +58,8 @@ pub(crate) struct Consumer {
     pub(crate) core: ConsumerCore,
     pub(crate) member: Member,
     pub(crate) sessions: BTreeMap<SessionId, Session>,
+    /// The sessions that the core has forgotten. An overdue call can outlive its session.
+    pub(crate) removed_sessions: BTreeMap<SessionId, Session>,
     /// The calls whose handlers are running.
     pub(crate) calls: BTreeMap<CallId, Call>,
     workers: Workers,
@@ -74,6 +76,10 @@ pub(crate) struct Consumer {
 pub(crate) struct Session {
     pub(crate) shard: u32,
     pub(crate) lease: Lease,
+    /// When the shard was last revoked, on the process's clock.
+    pub(crate) revoked_at: Option<Duration>,
+    /// Whether the application has suspended the consumer without a drain since the session began.
+    pub(crate) was_suspended: bool,
     /// Whether Redis has lost some of the shard's state since the session began.
     pub(crate) has_lost_state: bool,
     /// Whether the connection that watches the shard has failed, and the core has yet to hear of it.

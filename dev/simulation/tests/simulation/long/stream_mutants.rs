@@ -77,6 +77,7 @@ const CONSUMER_CASES: &[Case] = &[
     ("CrashCountsAsFailure", "crash-loop-ends", Crash, 1_008),
     ("NoDrainDeadline", "drain-ends", NoFaults, 1_046),
     ("OverdueKeyFreed", "overdue-key-waits", NoFaults, 1_001),
+    ("OverdueKeyNotRetained", "overdue-key-is-retained", NoFaults, 1_001),
     ("SkipsLaterMessages", "handled-before-acknowledged", NoFaults, 1_003),
     ("SkipsRunningMessage", "skip-waits", NoFaults, 1_005),
     ("CancelsOtherKeys", "cancel-has-cause", NoFaults, 1_001),
