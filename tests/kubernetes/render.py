@@ -121,6 +121,12 @@ class Chart(unittest.TestCase):
                 self.assertEqual(set(container["resources"]["requests"]), {"cpu", "memory"})
                 self.assertFalse(any("subPath" in mount for mount in container["volumeMounts"]))
 
+    def test_example_gives_its_sidecar_and_application_the_same_secret(self):
+        spec = pod(load(EXAMPLES / "application.yaml"))
+        [application], [sidecar] = spec["initContainers"], spec["containers"]
+        self.assertEqual([variable["name"] for variable in sidecar["env"]], ["RSC_SIDECAR_SECRET"])
+        self.assertEqual(application["env"], sidecar["env"])
+
     def test_selectors_match_only_the_coordinators(self):
         resources = self.render(EVERY_OPTION)
         coordinator = resources["Deployment"]["spec"]["template"]["metadata"]["labels"]

@@ -76,6 +76,7 @@ def start_traffic(namespace):
     """Runs traffic.mjs in a copy of the example application, which reads the invoices."""
     namespace.run("""
         app_secret traffic traffic.env
+        secret traffic-sidecar --from-literal=secret=a-secret-of-the-traffic
         kubectl create configmap traffic-code --from-file=app.mjs=tests/kubernetes/traffic.mjs
     """)
     example = namespace.run("kubectl apply view-last-applied deploy/billing -o json")

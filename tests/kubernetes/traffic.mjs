@@ -27,7 +27,7 @@ async function publish(number) {
   const messages = KEYS.map((key) => ({ key, data: { amount: number } }));
   const response = await fetch("http://127.0.0.1:9000/publish/order-events", {
     method: "POST",
-    headers: { "content-type": "application/json" },
+    headers: { "content-type": "application/json", authorization: `Bearer ${process.env.RSC_SIDECAR_SECRET}` },
     body: JSON.stringify(messages),
   });
   const outcomes = await response.text();

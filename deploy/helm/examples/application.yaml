@@ -37,6 +37,11 @@ spec:
           restartPolicy: Always
           image: docker.io/library/node:22-slim
           command: [node, /app/app.mjs]
+          # Requests between the application and its sidecar carry this secret.
+          env:
+            - name: RSC_SIDECAR_SECRET
+              valueFrom:
+                secretKeyRef: { name: billing-sidecar, key: secret }
           volumeMounts:
             - { name: code, mountPath: /app, readOnly: true }
           resources:
@@ -60,6 +65,10 @@ spec:
             # For long jobs, raise this together with terminationGracePeriodSeconds.
             - --handler-timeout=20s
             - --status-listen=0.0.0.0:9100
+          env:
+            - name: RSC_SIDECAR_SECRET
+              valueFrom:
+                secretKeyRef: { name: billing-sidecar, key: secret }
           # The application's .env file from `rsc init`, with the CA files in /etc/rsc.
           envFrom:
             - secretRef:
