@@ -163,8 +163,7 @@ impl StreamWorld {
                 "overdue-key-waits"
             } else if shares_queue && (other == consumer || self.holds_key(other, call, running)) {
                 "one-handler"
-            } else if call.is_overdue && (has_same_key || shares_queue) && self.must_keep_key(other, running)
-            {
+            } else if shares_queue && call.is_overdue && self.must_keep_key(other, running) {
                 "overdue-key-is-retained"
             } else {
                 return None;

@@ -75,7 +75,7 @@ const CONSUMER_CASES: &[Case] = &[
     ("LostWritesIgnored", "newest-last", Crash, 1_050),
     ("UnansweredAckForgotten", "handled-once", Network, 1_001),
     ("CrashCountsAsFailure", "crash-loop-ends", Crash, 1_008),
-    ("NoDrainDeadline", "drain-ends", NoFaults, 1_046),
+    ("NoDrainDeadline", "drain-ends", NoFaults, 1_088),
     ("OverdueKeyFreed", "overdue-key-waits", NoFaults, 1_001),
     ("OverdueKeyNotRetained", "overdue-key-is-retained", NoFaults, 1_001),
     ("SkipsLaterMessages", "handled-before-acknowledged", NoFaults, 1_003),
