@@ -1,0 +1,1 @@
+//! `rsc relay`: publishes the rows of a PostgreSQL outbox.
