@@ -55,6 +55,7 @@ fn main() -> ExitCode {
             finish(cli::maintenance::hash_password::run())
         }
         Command::Sidecar(arguments) => finish(rsc_sidecar::run(&arguments)),
+        Command::Relay(arguments) => finish(rsc_relay::run(&arguments)),
         Command::Consume(arguments) => finish(rsc_cli::stream::consume::run(&arguments)),
         Command::Doctor(arguments) => with_configuration(arguments.config.sources(), |loaded| {
             cli::maintenance::doctor::run(loaded, &arguments)

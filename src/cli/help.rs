@@ -22,16 +22,17 @@ const SECTIONS: [(&str, &[&str]); 6] = [
             "delete",
         ],
     ),
-    ("Produce and consume messages", &["sidecar", "produce", "consume"]),
+    ("Produce and consume messages", &["sidecar", "relay", "produce", "consume"]),
     ("Manage stream data", &["streams", "tail", "dlq", "retention", "delete-stream"]),
     ("Diagnose and recover", &["health", "doctor", "repair", "backup", "restore"]),
 ];
 
 /// The examples that end the help of the commonest commands.
-const EXAMPLES: [(&str, &str); 15] = [
+const EXAMPLES: [(&str, &str); 16] = [
     ("dev", "rsc dev order-events billing -- python worker.py"),
     ("create", "rsc create order-events billing"),
     ("produce", r#"printf 'customer-7\t{"amount": 12}\n' | rsc produce order-events"#),
+    ("relay", "rsc relay order-events --database-url postgresql://localhost/shop"),
     ("describe", "rsc describe order-events billing"),
     ("pending", "rsc pending order-events billing --key customer-7"),
     ("retry", "rsc retry order-events billing --key customer-7"),
@@ -221,7 +222,7 @@ pub(super) mod tests {
         let root = Cli::command();
         let visible = root.get_subcommands().filter(|command| !command.is_hide_set());
         assert_eq!(listed, visible.map(Command::get_name).collect());
-        assert!(listed.len() <= 37, "fold a new command into an existing one");
+        assert!(listed.len() <= 38, "fold a new command into an existing one");
     }
 
     #[test]

@@ -1,8 +1,8 @@
 //! The `rsc` command line.
 //!
 //! Each module imports only from those before it: `args`, `help`, `names`, `dev`, `init`,
-//! `maintenance`, `probe`. The commands that need none of the server's code are in [`rsc_cli`]
-//! and [`rsc_sidecar`].
+//! `maintenance`, `probe`. The commands that need none of the server's code are in [`rsc_cli`],
+//! [`rsc_relay`] and [`rsc_sidecar`].
 
 pub(crate) mod args;
 pub(crate) mod dev;
@@ -22,6 +22,7 @@ use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 use rsc_cli::admin::{self, AdminCommand, RepairShardsArguments};
 use rsc_cli::stream::consume::ConsumeArguments;
 use rsc_cli::stream::produce::ProduceArguments;
+use rsc_relay::RelayArguments;
 use rsc_sidecar::SidecarArguments;
 
 use crate::cli::args::ConfigArguments;
@@ -56,6 +57,7 @@ pub(crate) enum Command {
     Dev(DevArguments),
     Init(InitArguments),
     Sidecar(Box<SidecarArguments>),
+    Relay(Box<RelayArguments>),
     Consume(Box<ConsumeArguments>),
     Produce(Box<ProduceArguments>),
     /// Diagnose configuration and Redis problems

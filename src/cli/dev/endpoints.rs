@@ -10,8 +10,18 @@ use rsc_protocol::GroupKey;
 use super::ports::Ports;
 
 /// The prefixes of the variables that locate a deployment or hold its credentials.
-const CONNECTION_VARIABLES: [&str; 7] =
-    ["RSC_CONFIG", "RSC_COORDINATOR", "RSC_PASSWORD", "RSC_REDIS_", "RSC_STORE_", "RSC_TOKEN", "RSC_USER"];
+///
+/// With `RSC_DATABASE_URL`, a relay would drain a real outbox into the temporary Redis.
+const CONNECTION_VARIABLES: [&str; 8] = [
+    "RSC_CONFIG",
+    "RSC_COORDINATOR",
+    "RSC_DATABASE_URL",
+    "RSC_PASSWORD",
+    "RSC_REDIS_",
+    "RSC_STORE_",
+    "RSC_TOKEN",
+    "RSC_USER",
+];
 
 const PATH_ESCAPES: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_');
 

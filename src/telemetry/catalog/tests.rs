@@ -58,6 +58,14 @@ const CLIENT: &[Metric] = define! {
         "Time until the routing expires and publishing fails.";
 };
 
+/// Emitted by `rsc relay`; only documented here.
+const RELAY: &[Metric] = define! {
+    Gauge rsc_relay_oldest_row_age_seconds()
+        "Age of the oldest row in the outbox, whatever its stream. 0 without rows, and NaN while the \
+         table cannot be read.";
+    Counter rsc_relay_database_errors_total() "Failed statements and connection attempts.";
+};
+
 const HEADER: &str = "\
 # Metrics
 
@@ -114,6 +122,12 @@ const SECTIONS: &[(&str, &[Metric])] = &[
          Python.",
         CLIENT,
     ),
+    (
+        "## Relay\n\n\
+         [`rsc relay`](../operations/relay.md) serves these at its `--status-listen` address, with the\n\
+         producer's metrics above.",
+        RELAY,
+    ),
 ];
 
 #[test]
@@ -140,7 +154,9 @@ fn metrics_page_is_current() {
 #[test]
 fn catalog_matches_emitted_metrics() {
     let mut emitted = BTreeSet::new();
-    for package in [".", "actors", "crates/coordinator", "crates/store", "crates/redis", "crates/client"] {
+    for package in
+        [".", "actors", "crates/coordinator", "crates/store", "crates/redis", "crates/client", "crates/relay"]
+    {
         collect_names(&Path::new(ROOT).join(package).join("src"), &mut emitted);
     }
     // A tracing target, not a metric.

@@ -161,8 +161,9 @@ fn waits_without_a_command() {
 
 #[test]
 fn command_gets_only_the_temporary_servers() {
-    let script = r#""$RSC" produce chat --count 1 >&2 && echo "[$RSC_TOKEN$RSC_CONFIG]""#;
-    let inherited = ["RSC_REDIS_URL", "RSC_REDIS__URLS", "RSC_REDIS_MODE", "RSC_TOKEN", "RSC_CONFIG"];
+    let script = r#""$RSC" produce chat --count 1 >&2 && echo "[$RSC_TOKEN$RSC_CONFIG$RSC_DATABASE_URL]""#;
+    let inherited =
+        ["RSC_REDIS_URL", "RSC_REDIS__URLS", "RSC_REDIS_MODE", "RSC_TOKEN", "RSC_CONFIG", "RSC_DATABASE_URL"];
     let output = dev_command(&running(script)).envs(inherited.map(|name| (name, "real"))).output().unwrap();
     assert_eq!(output.stdout, b"[]\n", "{output:?}");
 }

@@ -50,7 +50,7 @@ fn check(folder: &str, prefix: &str, layers: &[String]) {
 fn modules_import_only_from_lower_layers() {
     check("src", "crate::", &listed_in("src/main.rs"));
     check("src/cli", "crate::cli::", &listed_in("src/cli/mod.rs"));
-    for folder in ["crates/process/src", "crates/cli/src", "crates/sidecar/src"] {
+    for folder in ["crates/process/src", "crates/cli/src", "crates/sidecar/src", "crates/relay/src"] {
         check(folder, "crate::", &listed_in(&format!("{folder}/lib.rs")));
     }
     check("src/http", "crate::http::", &listed_in("src/http/mod.rs"));
@@ -83,8 +83,11 @@ fn cores_depend_on_no_crate_that_does_io() {
 
 #[test]
 fn commands_depend_neither_on_each_other_nor_on_the_server() {
-    for folder in ["process", "cli", "sidecar"] {
-        check_independent(folder, &["rsc-cli", "rsc-sidecar", "rsc-coordinator", "rsc-actors", "rsc-store"]);
+    for folder in ["process", "cli", "sidecar", "relay"] {
+        check_independent(
+            folder,
+            &["rsc-cli", "rsc-sidecar", "rsc-relay", "rsc-coordinator", "rsc-actors", "rsc-store"],
+        );
     }
 }
 

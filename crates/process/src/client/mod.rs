@@ -1,5 +1,5 @@
 //! The flags, logs and status server of the commands that run the client library: `rsc consume`,
-//! `rsc produce` and `rsc sidecar`.
+//! `rsc produce`, `rsc relay` and `rsc sidecar`.
 
 pub mod consumer_arguments;
 pub mod consumer_log;

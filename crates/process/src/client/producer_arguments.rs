@@ -1,4 +1,4 @@
-//! The producer's flags that `rsc produce` and `rsc sidecar` share.
+//! The producer's flags that `rsc produce`, `rsc relay` and `rsc sidecar` share.
 
 use std::time::Duration;
 

@@ -1,0 +1,116 @@
+//! Decides, without I/O, where the next read starts and how long to pause before it.
+//!
+//! A *pass* walks once through the keys of a stream, so that neither a busy key nor refused rows hold
+//! back the keys behind them.
+
+/// What has become of one read.
+#[derive(Default)]
+pub(crate) struct BatchOutcome {
+    /// The key of the last row, if the read has reached one of its limits.
+    pub(crate) cut_at_key: Option<String>,
+    pub(crate) has_published: bool,
+    pub(crate) last_failed_key: Option<String>,
+    /// Whether a row has failed for a reason other than its own content or shard.
+    pub(crate) has_met_outage: bool,
+}
+
+/// What follows a batch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Next {
+    /// More rows probably wait.
+    Read,
+    /// There is no backlog. A short pause lets new rows share a batch.
+    Poll,
+    /// An outage has failed the whole read, and would probably fail the next one too.
+    WaitForOutage,
+    /// A whole pass has published nothing, and rows have failed.
+    RetryPass,
+}
+
+#[derive(Default)]
+pub(crate) struct Pass {
+    after_key: Option<String>,
+    has_published: bool,
+    has_failed: bool,
+}
+
+impl Pass {
+    /// Returns the key after which the next read starts, or `None` for the first key.
+    pub(crate) fn after_key(&self) -> Option<&str> {
+        self.after_key.as_deref()
+    }
+
+    pub(crate) fn advance(&mut self, batch: BatchOutcome) -> Next {
+        self.has_published |= batch.has_published;
+        self.has_failed |= batch.last_failed_key.is_some();
+        let Some(last_key) = batch.cut_at_key else { return std::mem::take(self).end() };
+        // If 999 refused rows precede the last key, this read had room for only one of its rows. So the
+        // next read starts right after the refused ones.
+        self.after_key = Some(batch.last_failed_key.unwrap_or(last_key));
+        if batch.has_met_outage && !batch.has_published { Next::WaitForOutage } else { Next::Read }
+    }
+
+    fn end(self) -> Next {
+        let has_skipped_rows = self.after_key.is_some();
+        if self.has_failed && !self.has_published {
+            Next::RetryPass
+        } else if self.has_published && has_skipped_rows {
+            Next::Read
+        } else {
+            Next::Poll
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn key(name: &str) -> Option<String> {
+        Some(name.to_owned())
+    }
+
+    fn published() -> BatchOutcome {
+        BatchOutcome { has_published: true, ..BatchOutcome::default() }
+    }
+
+    fn refused(last_key: &str) -> BatchOutcome {
+        BatchOutcome { last_failed_key: key(last_key), ..BatchOutcome::default() }
+    }
+
+    #[test]
+    fn busy_key_yields_to_later_keys_and_then_goes_on_without_a_pause() {
+        let mut pass = Pass::default();
+        assert_eq!(pass.advance(BatchOutcome { cut_at_key: key("busy"), ..published() }), Next::Read);
+        assert_eq!(pass.after_key(), Some("busy"));
+
+        assert_eq!(pass.advance(BatchOutcome::default()), Next::Read);
+        assert_eq!(pass.after_key(), None);
+        assert_eq!(pass.advance(published()), Next::Poll);
+    }
+
+    #[test]
+    fn key_that_refused_rows_have_crowded_out_is_read_again() {
+        let mut pass = Pass::default();
+        pass.advance(BatchOutcome { cut_at_key: key("b"), has_published: true, ..refused("a") });
+        assert_eq!(pass.after_key(), Some("a"));
+    }
+
+    #[test]
+    fn refused_rows_pause_once_for_each_pass() {
+        let mut pass = Pass::default();
+        assert_eq!(pass.advance(BatchOutcome { cut_at_key: key("a"), ..refused("a") }), Next::Read);
+        assert_eq!(pass.advance(BatchOutcome::default()), Next::RetryPass);
+        assert_eq!(pass.advance(BatchOutcome { has_published: true, ..refused("a") }), Next::Poll);
+    }
+
+    #[test]
+    fn outage_pauses_after_each_read_that_publishes_nothing_and_keeps_the_position() {
+        let unavailable =
+            |name| BatchOutcome { cut_at_key: key(name), has_met_outage: true, ..refused(name) };
+        let mut pass = Pass::default();
+        assert_eq!(pass.advance(unavailable("a")), Next::WaitForOutage);
+        assert_eq!(pass.after_key(), Some("a"));
+        assert_eq!(pass.advance(BatchOutcome { has_published: true, ..unavailable("b") }), Next::Read);
+    }
+}
