@@ -509,3 +509,18 @@ groups:
           summary: A consumer of {{ $labels.stream }}/{{ $labels.group }} cannot renew its lease, read or acknowledge
           description: The other members take over its shards. Its log has the error.
           runbook_url: docs/runbooks/member-expiry.md#a-consumer-fails
+
+      # The outbox of `rsc relay`. The age is NaN while a relay cannot read its database, and NaN fails
+      # every comparison. Rows are also late while the relay's own producer fails, which pages by itself, but
+      # perhaps for another stream.
+      - alert: RscOutboxLate
+        expr: |
+          count by (job) (rsc_relay_oldest_row_age_seconds unless rsc_relay_oldest_row_age_seconds <= 60)
+          unless on () rsc:outage
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: Events wait in the outbox of {{ $labels.job }}, or its relay cannot read it
+          description: The relay's log names the stream of the oldest row, and any error.
+          runbook_url: docs/runbooks/outbox-late.md

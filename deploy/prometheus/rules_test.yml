@@ -855,3 +855,19 @@ tests:
         eval_time: 45m
         exp_samples:
           - { labels: '{alertname="RscClientConsumerFails"}', value: 1 }
+  # No relay serves the stream of a row in one outbox. Another database is away, and a third has a short
+  # backlog.
+  - interval: 15s
+    input_series:
+      - *up
+      - { series: 'rsc_relay_oldest_row_age_seconds{job="shop",instance="a"}', values: '0x7 0+15x112 0x120' }
+      - { series: 'rsc_relay_oldest_row_age_seconds{job="shop",instance="b"}', values: '0x7 0+15x112 0x120' }
+      - { series: 'rsc_relay_oldest_row_age_seconds{job="mail",instance="c"}', values: '0x7 NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN 0x120' }
+      - { series: 'rsc_relay_oldest_row_age_seconds{job="search",instance="d"}', values: '0x7 0+15x6 0x120' }
+    alert_rule_test:
+      - { alertname: RscOutboxLate, eval_time: 2m30s, exp_alerts: [] }
+    promql_expr_test:
+      - expr: *fired
+        eval_time: 45m
+        exp_samples:
+          - { labels: '{alertname="RscOutboxLate"}', value: 2 }

@@ -14,6 +14,7 @@ HELM = sys.argv.pop()
 ROOT = Path(__file__).resolve().parents[2]
 CHART = ROOT / "deploy/helm/rsc"
 EXAMPLES = ROOT / "deploy/helm/examples"
+EXAMPLE_WORKLOADS = [EXAMPLES / "application.yaml", EXAMPLES / "relay.yaml"]
 EVERY_OPTION = {
     "image": {"repository": "registry.example.org/rsc", "tag": "1", "pullSecrets": ["registry"]},
     "streams": [{"name": "orders", "groups": ["a", "b"], "shards": 4}],
@@ -64,7 +65,7 @@ class Chart(unittest.TestCase):
         manifest = tomllib.loads((ROOT / "Cargo.toml").read_text())
         version = manifest["workspace"]["package"]["version"]
         self.assertEqual(load(CHART / "Chart.yaml")["version"], version)
-        for workload in (self.render({})["Deployment"], load(EXAMPLES / "application.yaml")):
+        for workload in (self.render({})["Deployment"], *map(load, EXAMPLE_WORKLOADS)):
             image = pod(workload)["containers"][0]["image"]
             self.assertEqual(image, f"redis-stream-coordinator:{version}")
 
@@ -109,8 +110,8 @@ class Chart(unittest.TestCase):
 
     def test_pods_are_restricted_and_have_requests(self):
         resources = self.render(EVERY_OPTION)
-        example = load(EXAMPLES / "application.yaml")
-        for spec in map(pod, (resources["Deployment"], resources["Job"], example)):
+        examples = map(load, EXAMPLE_WORKLOADS)
+        for spec in map(pod, (resources["Deployment"], resources["Job"], *examples)):
             self.assertTrue(spec["securityContext"]["runAsNonRoot"])
             self.assertEqual(spec["securityContext"]["seccompProfile"]["type"], "RuntimeDefault")
             for volume in spec["volumes"]:
