@@ -2,7 +2,7 @@ SHELL := bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := dev
 .PHONY: help dev example test verify static-checks long-tests lint fix docs redis properties simulate chaos \
-  delivery upgrade-test failover parking soak fuzz bench compare container-test kubernetes-test release-test \
+  delivery upgrade-test failover parking soak fuzz bench bench-relay compare container-test kubernetes-test release-test \
   clean-machine-test check-macos site verify-step
 
 CARGO ?= cargo
@@ -111,6 +111,10 @@ fuzz: ## Fuzz metadata and HTTP requests with libFuzzer (FUZZ inputs per test)
 
 bench: redis ## Measure message throughput and heartbeat cost (BENCH_SECONDS, BENCH_PROFILE, BASELINE=COMMIT)
 	scripts/bench
+
+bench-relay: ## Measure rsc relay beside the Python relay of 0.10; needs the Git history (BENCH_PROFILE)
+	scripts/install-tools all
+	scripts/bench-relay
 
 compare: ## Run one application on rsc, Kafka, groupmq and FastStream (BENCH_PROFILE, BUILD, ARGS='--language java')
 	scripts/install-tools bench

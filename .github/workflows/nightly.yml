@@ -76,6 +76,7 @@ jobs:
       - name: Let Git read a checkout that the runner's user owns
         run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: make upgrade-test
+      - run: make bench-relay BENCH_PROFILE=release
 
   simulation:
     runs-on: ubuntu-24.04

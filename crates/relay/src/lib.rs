@@ -27,12 +27,13 @@ use futures_util::future::{join_all, select_all, try_join_all};
 use rsc_client::producer::Producer;
 use rsc_process::args::UsageError;
 use rsc_process::client::producer_arguments::ProducerArguments;
-use rsc_process::client::start_error;
 use rsc_process::client::status::{MONITORING, Readiness, StatusArguments};
+use rsc_process::client::{block_on_runtime, start_error};
 use rsc_process::connection::{CONNECTION, ConnectionArguments};
 use rsc_process::logging::{LogFormat, parse_filter};
 use rsc_process::signals::Signals;
 use rsc_process::stdio::print;
+use tokio::runtime::Builder;
 use tokio::sync::watch;
 
 use self::outbox::Outbox;
@@ -43,7 +44,7 @@ const SCHEMA: &str = include_str!("../schema.sql");
 /// The name of the relay's connections in Redis's `CLIENT LIST`.
 const CLIENT_NAME: &str = "rsc-relay";
 /// The bytes that all streams together read at a time. Publishing holds a few copies of them.
-const READ_BYTES: usize = 4 * 1024 * 1024;
+const READ_BYTES: usize = 2 * 1024 * 1024;
 
 /// Publish the rows of a PostgreSQL outbox table.
 ///
@@ -113,7 +114,13 @@ pub fn run(arguments: &RelayArguments) -> anyhow::Result<ExitCode> {
     if arguments.print_schema {
         return print(SCHEMA);
     }
-    rsc_process::client::block_on(arguments.log_format, &arguments.log_filter, serve(arguments))
+    // The allocator keeps freed batches for each thread, so more threads would multiply the memory.
+    block_on_runtime(
+        Builder::new_current_thread(),
+        arguments.log_format,
+        &arguments.log_filter,
+        serve(arguments),
+    )
 }
 
 async fn serve(arguments: &RelayArguments) -> anyhow::Result<ExitCode> {

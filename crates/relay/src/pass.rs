@@ -3,18 +3,18 @@
 //! A *pass* walks once through the keys of a stream, so that neither a busy key nor refused rows hold
 //! back the keys behind them.
 
-/// What has become of one read.
+/// The result of publishing one read.
 #[derive(Default)]
 pub(crate) struct BatchOutcome {
     /// The key of the last row, if the read has reached one of its limits.
     pub(crate) cut_at_key: Option<String>,
     pub(crate) has_published: bool,
     pub(crate) last_failed_key: Option<String>,
-    /// Whether a row has failed for a reason other than its own content or shard.
+    /// Whether a row has failed for a reason that probably applies to other keys too.
     pub(crate) has_met_outage: bool,
 }
 
-/// What follows a batch.
+/// The step that follows a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Next {
     /// More rows probably wait.

@@ -7,6 +7,7 @@
 //! - **A delete that fails is retried before anything is read again.** Otherwise the same rows would be
 //!   published without end.
 
+use std::collections::HashSet;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
@@ -60,6 +61,8 @@ pub(crate) struct StreamRelay {
     /// Whether the last attempt to take the lease has succeeded. It may have expired since.
     has_lease: bool,
     pass: Pass,
+    /// The keys of the shards that have refused a row for lack of memory during this pass.
+    full_shards: HashSet<String>,
     /// The rows that Redis has confirmed, until they are deleted.
     undeleted: Vec<Uuid>,
     database_warnings: WarningLimit,
@@ -76,6 +79,7 @@ impl StreamRelay {
             owner: Uuid::new_v4(),
             has_lease: false,
             pass: Pass::default(),
+            full_shards: HashSet::new(),
             undeleted: Vec::new(),
             database_warnings: WarningLimit::default(),
             publish_warnings: WarningLimit::default(),
@@ -154,6 +158,9 @@ impl StreamRelay {
         let results = self.producer.publish_batch(events.iter().map(message).collect()).await;
         let cut_at_key = events.last().filter(|_| is_full).map(|event| event.key.clone());
         let mut outcome = BatchOutcome { cut_at_key, ..BatchOutcome::default() };
+        if self.pass.after_key().is_none() {
+            self.full_shards.clear();
+        }
         for (event, result) in events.into_iter().zip(results) {
             match result {
                 Ok(_) => {
@@ -170,12 +177,28 @@ impl StreamRelay {
                             "failed to publish events"
                         );
                     }
-                    outcome.has_met_outage |= is_outage(&error);
+                    outcome.has_met_outage |= self.affects_other_keys(error);
                     outcome.last_failed_key = Some(event.key);
                 }
             }
         }
         outcome
+    }
+
+    /// Returns whether the rows of other keys would probably fail too.
+    fn affects_other_keys(&mut self, error: PublishError) -> bool {
+        match error {
+            PublishError::OutOfMemory { stream_key, .. } => {
+                self.full_shards.insert(stream_key);
+                let shard_count = self.producer.health().shard_count.unwrap_or(0);
+                self.full_shards.len() >= shard_count as usize
+            }
+            // For `EarlierFailed`, the key's first error has already decided.
+            PublishError::EarlierFailed { .. } | PublishError::TooLarge { .. } | PublishError::NoFields => {
+                false
+            }
+            _ => true,
+        }
     }
 
     async fn delete_published(&mut self) -> Result<(), DatabaseError> {
@@ -200,14 +223,5 @@ fn message(event: &Event) -> Message {
         Some(data) => message.field("data", data).field("event_id", event.id.to_string()),
         // The producer refuses a message without fields, so the row holds back only its key.
         None => message,
-    }
-}
-
-/// Returns whether `error` probably applies to other shards too.
-fn is_outage(error: &PublishError) -> bool {
-    match error {
-        PublishError::EarlierFailed { cause } => is_outage(cause),
-        PublishError::OutOfMemory { .. } | PublishError::TooLarge { .. } | PublishError::NoFields => false,
-        _ => true,
     }
 }

@@ -18,7 +18,7 @@ pub(crate) enum Roots {
     File(PathBuf),
 }
 
-/// What is verified of the server's certificate.
+/// The checks of the server's certificate, before its roots are loaded.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Verification {
     Nothing,

@@ -262,7 +262,7 @@ impl Parameters {
             ("verify-full", roots) => {
                 Ok((SslMode::Require, Verification::ChainAndHost(roots.unwrap_or(Roots::System))))
             }
-            // Anybody can get a certificate from a public CA, so only the host makes it mean something.
+            // A public CA signs certificates for any owner of a domain, so the chain alone proves nothing.
             (_, Some(Roots::System)) => Err(UrlError::Requires("sslrootcert=system", "sslmode=verify-full")),
             ("verify-ca", None) => Err(UrlError::Requires("sslmode=verify-ca", "sslrootcert")),
             ("verify-ca" | "require", roots) => Ok((SslMode::Require, chain_if_possible(roots))),

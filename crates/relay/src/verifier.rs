@@ -14,7 +14,7 @@ use x509_cert::der::{Decode, Encode};
 use x509_cert::ext::pkix::SubjectAltName;
 use x509_cert::{Certificate, TbsCertificate};
 
-/// What is required of the server's certificate.
+/// The condition that the server's certificate must meet.
 #[derive(Debug)]
 pub(crate) enum Requirement {
     /// Any certificate will do.

@@ -1,0 +1,84 @@
+//! The database restarts, vanishes, becomes a standby, or keeps the published rows.
+
+use std::time::{Duration, Instant};
+
+use rsc_testkit::Proxy;
+
+use crate::fixture::{DATABASE_WARNING, Fixture, Relay, StatementCounter};
+use crate::postgres::url_at;
+
+#[tokio::test]
+async fn waits_through_a_restart_and_reads_nothing_from_a_standby() {
+    let mut fixture = Fixture::start().await;
+    let mut relay = fixture.relay().await;
+    fixture
+        .postgres
+        .execute("INSERT INTO outbox_lease VALUES ('orders', gen_random_uuid(), 'infinity')")
+        .await;
+    fixture.insert(&["a"], 1..=2).await;
+
+    std::fs::write(fixture.postgres.path("data/standby.signal"), "").unwrap();
+    fixture.postgres.restart(&[]).await;
+    relay.wait_for_log("the server is a standby").await;
+    fixture.postgres.execute("SELECT pg_promote()").await;
+    fixture.postgres.execute("DELETE FROM outbox_lease").await;
+    fixture.wait_for_rows(0).await;
+
+    assert_eq!(fixture.published("a"), [1, 2]);
+    assert!(!relay.process().has_exited());
+}
+
+#[tokio::test]
+async fn resumes_within_30_s_when_the_host_vanishes() {
+    let fixture = Fixture::start().await;
+    let database = Proxy::start(fixture.postgres.port);
+    let relay = Relay::start(&fixture.cli(), &["orders", "--database-url", &url_at(database.port())]).await;
+
+    database.mute_open_connections();
+    let vanished = Instant::now();
+    fixture.insert(&["a"], 1..=1).await;
+    fixture.wait_for_rows(0).await;
+
+    assert!(vanished.elapsed() < Duration::from_secs(30), "{:?}", vanished.elapsed());
+    assert!(relay.log().contains(DATABASE_WARNING));
+}
+
+#[tokio::test]
+async fn delete_that_fails_or_does_nothing_is_retried_before_the_next_read() {
+    let fixture = Fixture::start().await;
+    let deletes = StatementCounter::start(&fixture.postgres, StatementCounter::DELETES);
+    let _relay = Relay::start(&fixture.cli(), &["orders", "--database-url", &deletes.url()]).await;
+
+    for (key, action) in [("failing", "RAISE 'no'"), ("ignored", "RETURN NULL")] {
+        let trigger = format!(
+            "CREATE FUNCTION keep() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN {action}; END $$;
+             CREATE TRIGGER keep BEFORE DELETE ON outbox FOR EACH ROW EXECUTE FUNCTION keep()"
+        );
+        fixture.postgres.execute(&trigger).await;
+        let earlier_deletes = deletes.count();
+        fixture.insert(&[key], 1..=2).await;
+        deletes.wait_for(earlier_deletes + 3).await;
+        fixture.postgres.execute("DROP FUNCTION keep CASCADE").await;
+        fixture.wait_for_rows(0).await;
+
+        assert_eq!(fixture.published(key), [1, 2]);
+    }
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test]
+    async fn statement_that_waits_for_a_lock_is_cancelled() {
+        let fixture = Fixture::start().await;
+        let relay = fixture.relay().await;
+        let migration = fixture.postgres.connect().await;
+        migration.batch_execute("BEGIN; LOCK outbox").await.unwrap();
+
+        relay.wait_for_log(DATABASE_WARNING).await;
+
+        let abandoned = "SELECT count(*) FROM pg_stat_activity WHERE query LIKE 'SELECT FROM outbox%'";
+        let has_ended = async || fixture.postgres.number(abandoned).await == 0;
+        rsc_testkit::wait_until("the relay's statement has ended", has_ended).await;
+    }
+}

@@ -1,0 +1,12 @@
+//! Tests of `rsc relay` against real PostgreSQL, PgBouncer, Redis and coordinators.
+#![cfg(target_os = "linux")]
+#![allow(clippy::panic, clippy::print_stderr, clippy::unwrap_used, reason = "test helpers may panic")]
+
+mod connections;
+mod database_faults;
+mod fixture;
+mod lease;
+mod postgres;
+mod publishing;
+mod redis_faults;
+mod setup;

@@ -1,0 +1,95 @@
+//! A wrong setup fails at the start, and names the cure.
+
+use rsc_testkit::{Cli, CommandOutput, free_port};
+
+use crate::fixture::{Fixture, insert, schema};
+use crate::postgres::url_at;
+
+#[track_caller]
+fn expect_refusal(output: &CommandOutput, cure: &str) {
+    assert!(output.code == 2 && output.stderr.contains(cure), "expected {cure:?}: {output:?}");
+}
+
+#[tokio::test]
+async fn database_is_never_taken_from_database_url_and_its_password_is_never_printed() {
+    let url = url_at(free_port());
+    let cli = Cli::for_urls(&[]).env("DATABASE_URL", &url);
+    expect_refusal(&cli.run(&["relay", "orders"]).await, "set RSC_DATABASE_URL");
+
+    let cli = cli.env("RSC_DATABASE_URL", &url);
+    let unreachable = cli.run(&["relay", "orders", "--log-filter", "trace"]).await;
+    expect_refusal(&unreachable, "Connection refused");
+    let misplaced = cli.run(&["relay", &url]).await;
+    expect_refusal(&misplaced, "--database-url");
+    for output in [unreachable, misplaced, cli.run(&["relay", "--help"]).await] {
+        assert!(!format!("{output:?}").contains("secret"), "{output:?}");
+    }
+}
+
+#[tokio::test]
+async fn wrong_setup_fails_at_the_start_and_changes_nothing() {
+    let mut fixture = Fixture::start().await;
+    fixture.insert(&["a"], 1..=1).await;
+    let grants =
+        "GRANT SELECT, DELETE ON outbox TO relay; GRANT SELECT, INSERT, UPDATE ON outbox_lease TO relay";
+    fixture.postgres.execute(&format!("CREATE ROLE relay LOGIN; {grants}")).await;
+    let url = format!("{}?user=relay", fixture.postgres.url());
+
+    for (mistake, cure, repair) in [
+        ("ALTER TABLE outbox RENAME TO old", "--print-schema", "ALTER TABLE old RENAME TO outbox"),
+        (
+            "ALTER TABLE outbox_lease RENAME TO old",
+            "--print-schema",
+            "ALTER TABLE old RENAME TO outbox_lease",
+        ),
+        (
+            "ALTER TABLE outbox RENAME data TO old",
+            "columns and types",
+            "ALTER TABLE outbox RENAME old TO data",
+        ),
+        (
+            "ALTER TABLE outbox ALTER event_id TYPE text",
+            "columns and types",
+            "ALTER TABLE outbox ALTER event_id TYPE uuid USING event_id::uuid",
+        ),
+        ("REVOKE DELETE ON outbox FROM relay", "GRANT SELECT, DELETE ON outbox", grants),
+        ("REVOKE INSERT ON outbox_lease FROM relay", "INSERT, UPDATE ON outbox_lease", grants),
+        (
+            "ALTER TABLE outbox ENABLE ROW LEVEL SECURITY",
+            "ALTER ROLE relay BYPASSRLS",
+            "ALTER ROLE relay BYPASSRLS",
+        ),
+        (
+            "ALTER ROLE relay SET default_transaction_read_only = on",
+            "read-only",
+            "ALTER ROLE relay RESET ALL",
+        ),
+    ] {
+        fixture.postgres.execute(mistake).await;
+        expect_refusal(&fixture.once_at(&url).await, cure);
+        fixture.postgres.execute(repair).await;
+    }
+    expect_refusal(&fixture.cli().run(&["relay", "orders", "missing"]).await, "rsc create");
+
+    std::fs::write(fixture.postgres.path("data/standby.signal"), "").unwrap();
+    fixture.postgres.restart(&[]).await;
+    expect_refusal(&fixture.once_at(&url).await, "standby; connect to the primary");
+    fixture.postgres.execute("SELECT pg_promote()").await;
+
+    assert_eq!(fixture.message_count(), 0);
+    fixture.once_at(&url).await.expect_success();
+    assert_eq!(fixture.published("a"), [1]);
+}
+
+#[tokio::test]
+async fn schema_of_a_prisma_url_selects_the_tables() {
+    let fixture = Fixture::start().await;
+    let in_schema = r#"CREATE SCHEMA "My ""shop"""; SET search_path = "My ""shop""";"#;
+    fixture.postgres.execute(&format!("{in_schema} {} {}", schema().await, insert(&["a"], 1..=1))).await;
+    fixture.insert(&["a"], 2..=2).await;
+
+    let url = format!("{}?schema=My%20%22shop%22&connection_limit=5", fixture.postgres.url());
+    fixture.once_at(&url).await.expect_success();
+
+    assert_eq!((fixture.published("a"), fixture.rows().await), (vec![1], 1));
+}
