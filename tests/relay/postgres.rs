@@ -11,8 +11,8 @@ use rustix::process::{Signal, geteuid};
 use tempfile::TempDir;
 use tokio_postgres::{Client, NoTls};
 
-/// The user and group `nobody`. Neither server runs as root.
-const NOBODY: u32 = 65_534;
+/// The ID of a user and a group without privileges, because neither server runs as root.
+const UNPRIVILEGED: u32 = 65_534;
 
 /// A server whose user and database `postgres` need no password. It is stopped on drop.
 pub(crate) struct Postgres {
@@ -26,7 +26,7 @@ impl Postgres {
         // The path of a socket must be short, which TMPDIR may not be.
         let directory = tempfile::tempdir_in("/tmp").unwrap();
         if geteuid().is_root() {
-            chown(directory.path(), Some(NOBODY), Some(NOBODY)).unwrap();
+            chown(directory.path(), Some(UNPRIVILEGED), Some(UNPRIVILEGED)).unwrap();
         }
         let mut postgres = Postgres { port: free_port(), server: None, directory };
         postgres.run("initdb -D data -U postgres -A trust -E UTF8 --no-locale --no-sync");
@@ -87,7 +87,7 @@ impl Postgres {
         let mut command = Command::new(path);
         command.current_dir(self.directory.path());
         if geteuid().is_root() {
-            command.uid(NOBODY).gid(NOBODY);
+            command.uid(UNPRIVILEGED).gid(UNPRIVILEGED);
         }
         command
     }

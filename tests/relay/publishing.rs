@@ -1,4 +1,4 @@
-//! What is published, in which order, and at what cost.
+//! The fields and the order of the messages, and the cost of publishing them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -45,9 +45,9 @@ async fn once_publishes_the_rows_of_its_streams_as_they_are_and_in_order() {
 
     fixture.cli().run(&["relay", "orders", "mail", "orders", "--once"]).await.expect_success();
 
-    let expected = [("data", r#"{"text":  "é"}"#), ("event_id", id), (envelope::KEY, "주문 '7'")];
-    let expected = BTreeMap::from(expected.map(|(name, value)| (name.to_owned(), value.to_owned())));
-    assert!(fixture.messages().contains(&expected));
+    let message = fixture.messages().into_iter().find(|fields| fields["event_id"] == id).unwrap();
+    assert_eq!(message["data"], r#"{"text":  "é"}"#);
+    assert_eq!(message[envelope::KEY], "주문 '7'");
     for key in ["a", "b"] {
         assert_eq!(fixture.published(key), Vec::from_iter(1..=2_100));
     }
