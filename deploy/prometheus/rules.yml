@@ -511,8 +511,7 @@ groups:
           runbook_url: docs/runbooks/member-expiry.md#a-consumer-fails
 
       # The outbox of `rsc relay`. The age is NaN while a relay cannot read its database, and NaN fails
-      # every comparison. Rows are also late while the relay's own producer fails, which pages by itself, but
-      # perhaps for another stream.
+      # every comparison. The alerts of one stream do not silence this one, whose row may be of any stream.
       - alert: RscOutboxLate
         expr: |
           count by (job) (rsc_relay_oldest_row_age_seconds unless rsc_relay_oldest_row_age_seconds <= 60)

@@ -1,6 +1,6 @@
 """Measures how fast a relay drains an outbox. Run it with scripts/bench-relay.
 
-The modules `postgres` and `relay`, and the package `rsc`, are those of 0.10.
+The modules `local_postgres` and `relay`, and the package `rsc`, are those of 0.10.
 """
 
 import os
@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import psycopg
-from postgres import Postgres
+from local_postgres import Postgres
 
 from rsc.testing import Deployment
 
@@ -37,7 +37,7 @@ ANY_ROW = "SELECT FROM outbox WHERE stream = 'orders' ORDER BY event_key DESC, i
 
 
 @dataclass
-class Bench:
+class Benchmark:
     rsc: str
     database_url: str
 
@@ -63,7 +63,9 @@ class Bench:
 
     def fill(self, db: psycopg.Connection, rows: int, is_analyzed_empty: bool) -> None:
         schema = subprocess.check_output([self.rsc, "relay", "--print-schema"])
-        db.execute("SET client_min_messages = warning; DROP SCHEMA public CASCADE; CREATE SCHEMA public")
+        db.execute(
+            "SET client_min_messages = warning; DROP SCHEMA public CASCADE; CREATE SCHEMA public"
+        )
         db.execute(schema)
         db.execute("ALTER TABLE outbox SET (autovacuum_enabled = off)")
         if is_analyzed_empty:
@@ -92,8 +94,10 @@ def main(rsc: str) -> None:
     rust = [rsc, "relay", "orders", "--log-filter", "warn"]
     python = [sys.executable, "-c", PYTHON_RELAY]
     with Postgres() as postgres:
-        bench = Bench(rsc, postgres.dsn)
-        rounds = [(bench.drain(python, ROWS), bench.drain(rust, ROWS)) for _ in range(ROUNDS)]
+        benchmark = Benchmark(rsc, postgres.dsn)
+        rounds = [
+            (benchmark.drain(python, ROWS), benchmark.drain(rust, ROWS)) for _ in range(ROUNDS)
+        ]
         python_rate, rust_rate = (statistics.median(rates) for rates in zip(*rounds, strict=True))
 
         print("| Relay | Rows | Analyzed | Rows per second | Of the Python relay's |")
@@ -105,9 +109,14 @@ def main(rsc: str) -> None:
 
         report("Python, 0.10", ROWS, "full", python_rate)
         report("`rsc relay`", ROWS, "full", rust_rate)
-        report("Python, 0.10", ROWS, "empty", bench.drain(python, ROWS, is_analyzed_empty=True))
-        report("`rsc relay`", ROWS, "empty", bench.drain(rust, ROWS, is_analyzed_empty=True))
-        report("`rsc relay`", 10 * ROWS, "empty", bench.drain(rust, 10 * ROWS, is_analyzed_empty=True))
+        report("Python, 0.10", ROWS, "empty", benchmark.drain(python, ROWS, is_analyzed_empty=True))
+        report("`rsc relay`", ROWS, "empty", benchmark.drain(rust, ROWS, is_analyzed_empty=True))
+        report(
+            "`rsc relay`",
+            10 * ROWS,
+            "empty",
+            benchmark.drain(rust, 10 * ROWS, is_analyzed_empty=True),
+        )
 
 
 if __name__ == "__main__":
