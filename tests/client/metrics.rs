@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
+use metrics_exporter_prometheus::PrometheusBuilder;
 use rsc_client::consumer::{BoxError, DecodeError, Message};
+use rsc_client::metrics::{Exporter, InstallError};
 use rsc_client::producer::{self, Producer};
 use rsc_testkit::{Daemon, RedisServer, Stream, wait_until};
 
@@ -17,7 +18,7 @@ fn documented(pages: &[&str], prefix: &str) -> BTreeSet<String> {
 }
 
 /// The value of a metric with all of these labels; 0 if there is none.
-fn value(handle: &PrometheusHandle, name: &str, labels: &[&str]) -> f64 {
+fn value(handle: &Exporter, name: &str, labels: &[&str]) -> f64 {
     let text = handle.render();
     let mut lines = text.lines().filter(|line| line.split(['{', ' ']).next() == Some(name));
     let line = lines.find(|line| labels.iter().all(|label| line.contains(label)));
@@ -26,7 +27,8 @@ fn value(handle: &PrometheusHandle, name: &str, labels: &[&str]) -> f64 {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn emitted_metrics_match_documentation() {
-    let handle = PrometheusBuilder::new().install_recorder().unwrap();
+    let application = PrometheusBuilder::new().install_recorder().unwrap();
+    let handle = Exporter::install().unwrap();
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
     let _stream = Stream::create(&daemon.api(), "orders", 2, &["g"]).await;
@@ -113,4 +115,22 @@ async fn emitted_metrics_match_documentation() {
     for name in ["rsc_client_lease_remaining_seconds", "rsc_client_producer_routing_valid_seconds"] {
         assert!(value(&handle, name, &[]).is_nan(), "{name} can fire an alert for a stopped client");
     }
+    assert!(text.contains("# TYPE rsc_client_handler_seconds histogram"), "{text}");
+    assert_eq!(value(&Exporter::install().unwrap(), "rsc_client_producer_published_total", &[]), 10.0);
+    assert!(!application.render().contains("rsc_client_"), "a page with both would repeat series");
+}
+
+#[tokio::test]
+async fn without_the_exporter_metrics_go_to_the_recorder_of_the_application() {
+    let application = PrometheusBuilder::new().install_recorder().unwrap();
+    let redis = RedisServer::start();
+    let daemon = Daemon::redis(&redis).long_lease().start();
+    let _stream = Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
+    let builder = Producer::builder().coordinator(daemon.url()).redis(redis.url()).stream("orders");
+    let producer = builder.start().await.unwrap();
+    producer.publish("a", &1).await.unwrap();
+
+    let published = r#"rsc_client_producer_published_total{stream="orders",group=""} 1"#;
+    assert!(application.render().contains(published), "{}", application.render());
+    assert!(matches!(Exporter::install(), Err(InstallError::ClientStarted)));
 }

@@ -3,6 +3,7 @@
 //! - [`consumer`] joins a consumer group and handles messages from its assigned shards.
 //! - [`producer`] publishes each message to the shard for its partition key.
 //! - [`group`] asks how one key is doing, and retries, skips or redrives its messages.
+//! - [`metrics`] exports the metrics of consumers and producers.
 //!
 //! The first two drive an I/O-free state machine (`state`) and reach the coordinator and Redis
 //! through `transport`. Enable the `https` feature for `https://` coordinator URLs. The default
@@ -24,6 +25,7 @@ pub mod group;
 pub mod http;
 #[doc(hidden)]
 pub mod message_id;
+pub mod metrics;
 #[doc(hidden)]
 pub mod options;
 pub mod producer;

@@ -115,7 +115,7 @@ const SECTIONS: &[(&str, &[Metric])] = &[
     ("## Redis", STORE),
     (
         "## Client library\n\n\
-         Applications that use the Rust client export these through their own `metrics` recorder.\n\
+         The Rust client renders these with its [exporter](../guides/rust.md#export-metrics).\n\
          The Python package adds them to [`prometheus_client`](../guides/python.md#export-metrics).\n\
          All of them also have the labels `stream` and `group`. A producer's `group` can be empty.\n\
          After a client has stopped, its lease, heartbeat, routing and command gauges are NaN, or absent in\n\

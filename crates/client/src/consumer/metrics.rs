@@ -2,9 +2,11 @@
 
 use std::time::Duration;
 
-use metrics::{Counter, Gauge, Histogram, Label, counter, gauge, histogram};
+use metrics::{Counter, Gauge, Histogram, Label};
 use rsc_consumer_core::HandlerOutcome;
 use rsc_protocol::GroupKey;
+
+use crate::metrics::{counter, gauge, histogram};
 
 /// The metrics of one consumer.
 ///

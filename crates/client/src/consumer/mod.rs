@@ -34,7 +34,7 @@
 //!
 //! # Metrics
 //!
-//! The consumer reports `rsc_client_*` metrics through the `metrics` facade.
+//! The consumer reports `rsc_client_*` metrics, which [`crate::metrics`] exports.
 //! `docs/reference/metrics.md` lists them. Install the recorder before starting the consumer.
 
 /// Logs an event at a `tracing` level, with the fields `stream` and `group` of a `GroupKey` first.

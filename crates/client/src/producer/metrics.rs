@@ -1,8 +1,9 @@
 //! Producer metrics, documented in `docs/reference/metrics.md`.
 
-use metrics::{Counter, Gauge, Histogram, counter, gauge, histogram};
+use metrics::{Counter, Gauge, Histogram};
 
 use super::error::PublishError;
+use crate::metrics::{counter, gauge, histogram};
 
 /// Metric handles, cached to avoid a registry lookup per message.
 pub(super) struct Metrics {

@@ -39,8 +39,8 @@
 //!
 //! # Metrics
 //!
-//! The producer reports `rsc_client_producer_*` metrics through the `metrics` facade.
-//! `docs/reference/metrics.md` lists them. Install the recorder before starting the producer.
+//! The producer reports `rsc_client_producer_*` metrics, which [`crate::metrics`] exports.
+//! `docs/reference/metrics.md` lists them. Install the exporter before starting the producer.
 
 mod batch;
 mod builder;

@@ -7,10 +7,9 @@ use std::time::Duration;
 use actix_web::HttpResponse;
 use actix_web::http::KeepAlive;
 use actix_web::web::{self, Data, ServiceConfig};
-use anyhow::Context;
 use clap::Args;
-use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use parking_lot::RwLock;
+use rsc_client::metrics::Exporter;
 use serde_json::json;
 
 use super::http_server::{self, Connections};
@@ -23,8 +22,6 @@ const MAX_CONNECTIONS: usize = 128;
 /// While the server is full, it closes connections of this age. It so works through a full backlog of
 /// silent ones well within the one second that a Kubernetes probe waits.
 const CONNECTION_GRACE: Duration = Duration::from_millis(25);
-/// How often to fold histogram samples into buckets. Without this they pile up between scrapes.
-const UPKEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The flag that starts the status server.
 #[derive(Args, Clone, Debug)]
@@ -52,17 +49,17 @@ impl Readiness {
 impl StatusArguments {
     /// Serves until the process exits, if the flag was given.
     ///
-    /// Call this before starting a client, because it installs the metrics recorder.
+    /// Call this before starting a client, because it installs the metrics exporter.
     pub fn serve(&self) -> anyhow::Result<Readiness> {
         let readiness = Readiness(Arc::new(RwLock::new(Box::new(|| Some("starting".to_owned())))));
         let Some(address) = self.status_listen else { return Ok(readiness) };
         let socket = http_server::bind("--status-listen", address)?;
         let address = socket.local_addr()?;
-        let recorder = Data::new(install_recorder()?);
+        let exporter = Data::new(Exporter::install()?);
         let shared = Data::new(readiness.clone());
         let routes = move |config: &mut ServiceConfig| {
             config
-                .app_data(recorder.clone())
+                .app_data(exporter.clone())
                 .app_data(shared.clone())
                 .route("/livez", web::get().to(livez))
                 .route("/readyz", web::get().to(readyz))
@@ -73,20 +70,6 @@ impl StatusArguments {
         print_line(&format!("status on http://{address}"));
         Ok(readiness)
     }
-}
-
-/// Installs the process's metrics recorder, and returns the handle that renders the metrics.
-pub fn install_recorder() -> anyhow::Result<PrometheusHandle> {
-    let builder = PrometheusBuilder::new().set_buckets(rsc_client::HISTOGRAM_BUCKETS)?;
-    let recorder = builder.install_recorder().context("failed to install the metrics recorder")?;
-    let upkeep = recorder.clone();
-    tokio::spawn(async move {
-        loop {
-            tokio::time::sleep(UPKEEP_INTERVAL).await;
-            upkeep.run_upkeep();
-        }
-    });
-    Ok(recorder)
 }
 
 async fn livez() -> HttpResponse {
@@ -103,6 +86,6 @@ async fn readyz(readiness: Data<Readiness>) -> HttpResponse {
     }
 }
 
-async fn metrics(recorder: Data<PrometheusHandle>) -> HttpResponse {
-    HttpResponse::Ok().content_type("text/plain; version=0.0.4; charset=utf-8").body(recorder.render())
+async fn metrics(exporter: Data<Exporter>) -> HttpResponse {
+    HttpResponse::Ok().content_type("text/plain; version=0.0.4; charset=utf-8").body(exporter.render())
 }

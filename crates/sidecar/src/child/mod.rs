@@ -21,11 +21,10 @@ use std::time::Duration;
 use anyhow::Context;
 use futures_util::FutureExt;
 use listenfd::ListenFd;
-use metrics_exporter_prometheus::PrometheusHandle;
 use parking_lot::Mutex;
 use rsc_client::group::Group;
+use rsc_client::metrics::Exporter;
 use rsc_client::producer::{Producer, ProducerFactory, PublishError};
-use rsc_process::client::status::install_recorder;
 use rsc_process::logging::{LogFormat, keep_only_warnings};
 use rustix::io::Errno;
 use rustix::process::Signal;
@@ -82,7 +81,7 @@ struct Child {
     parent: Arc<Parent>,
     clients: Clients,
     wills: Option<Arc<SharedWills>>,
-    metrics: PrometheusHandle,
+    metrics: Exporter,
     consumers: JoinSet<()>,
     requests: JoinSet<()>,
 }
@@ -261,7 +260,7 @@ impl Child {
             wills: share_wills(&hello).map(Arc::new),
             parent: Arc::new(Parent::new(hello.name, output)),
             clients: Clients::default(),
-            metrics: install_recorder()?,
+            metrics: Exporter::install()?,
             consumers: JoinSet::new(),
             requests: JoinSet::new(),
         };
