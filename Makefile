@@ -17,7 +17,7 @@ dev: ## Run the demo; pass flags with ARGS='--listen 127.0.0.1:9000'
 	@exec "$${CARGO_TARGET_DIR:-target}/debug/rsc" dev $(ARGS)
 
 EXAMPLE ?= python
-example: ## Run a service with a database and an outbox (EXAMPLE=python|node|java)
+example: ## Run a service with a database and an outbox (EXAMPLE=python|django|node|java|rust)
 	@scripts/install-tools example-$(EXAMPLE)
 	@exec scripts/examples run $(EXAMPLE) $(ARGS)
 
@@ -126,7 +126,8 @@ container-test: ## Build and test the container image; needs podman and root
 kubernetes-test: ## Test the Helm chart under traffic in a cluster (KUBE_CONTEXT, RSC_IMAGE)
 	tests/kubernetes/run.py
 
-release-test: redis ## Install and test the output of scripts/release, without Rust
+release-test: ## Install and test the output of scripts/release, without Rust
+	@scripts/install-tools example-java
 	scripts/release-test
 
 clean-machine-test: ## Follow the README and CI's setup in a minimal Debian; needs debootstrap and root

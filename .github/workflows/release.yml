@@ -41,9 +41,11 @@ jobs:
           java-version: "17"
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
       - if: runner.os == 'Linux'
-        run: sudo scripts/install-tools redis
+        run: sudo scripts/install-tools example-java
       - if: runner.os == 'macOS'
-        run: brew install redis
+        run: |
+          brew install redis postgresql@17
+          echo "$(brew --prefix postgresql@17)/bin" >>"$GITHUB_PATH"
       - run: scripts/release
       - run: make release-test
       - run: tar -czf "maven-$RUNNER_OS-$RUNNER_ARCH.tar.gz" maven && rm -r maven

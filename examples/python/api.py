@@ -9,7 +9,6 @@ from typing import Annotated
 import billing
 import database
 import outbox
-import relay
 from events import ORDER_EVENTS, PAYMENT_EVENTS, OrderChanged, PaymentReceived
 from fastapi import Body, Depends, FastAPI, HTTPException, Path, Request
 from fastapi.responses import JSONResponse
@@ -27,10 +26,8 @@ async def lifespan(app: FastAPI) -> AsyncIterator[None]:
     async with (
         # Each of the 16 handlers needs a connection, and the requests share the rest.
         database.create_pool(size=24) as pool,
-        relay.running(ORDER_EVENTS),
-        relay.running(PAYMENT_EVENTS),
-        billing.consuming(ORDER_EVENTS, partial(billing.handle_order, pool)),
-        billing.consuming(PAYMENT_EVENTS, partial(billing.handle_payment, pool)),
+        billing.consuming(ORDER_EVENTS, billing.GROUP, partial(billing.handle_order, pool)),
+        billing.consuming(PAYMENT_EVENTS, billing.GROUP, partial(billing.handle_payment, pool)),
     ):
         app.state.pool = pool
         yield

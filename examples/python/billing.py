@@ -1,13 +1,15 @@
 """Keeps the invoices up to date from both streams. Each event takes effect once."""
 
 import asyncio
+import logging
+import os
 import signal
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 
 import database
+import outbox
 from events import ORDER_EVENTS, PAYMENT_EVENTS, OrderChanged, PaymentReceived
-from psycopg import AsyncConnection
 from psycopg_pool import AsyncConnectionPool
 
 import rsc
@@ -17,22 +19,10 @@ GROUP = "billing"
 Handler = Callable[[rsc.Message], Awaitable[None]]
 
 
-async def mark_handled(db: AsyncConnection, stream: str, message: rsc.Message) -> bool:
-    """Returns false for a repeat. Call it in the transaction of the handler's work."""
-    inserted = await db.execute(
-        """
-        INSERT INTO handled_events (stream, group_name, event_id) VALUES (%s, %s, %s)
-        ON CONFLICT DO NOTHING
-        """,
-        (stream, GROUP, message.text("event_id")),
-    )
-    return inserted.rowcount == 1
-
-
 async def handle_order(pool: AsyncConnectionPool, message: rsc.Message) -> None:
     order = message.parse(OrderChanged)
     async with database.transaction(pool) as db:
-        if await mark_handled(db, ORDER_EVENTS, message):
+        if await outbox.mark_handled(db, ORDER_EVENTS, GROUP, message):
             await db.execute(
                 """
                 INSERT INTO invoices (order_id, total_cents) VALUES (%s, %s)
@@ -45,7 +35,7 @@ async def handle_order(pool: AsyncConnectionPool, message: rsc.Message) -> None:
 async def handle_payment(pool: AsyncConnectionPool, message: rsc.Message) -> None:
     payment = message.parse(PaymentReceived)
     async with database.transaction(pool) as db:
-        if await mark_handled(db, PAYMENT_EVENTS, message):
+        if await outbox.mark_handled(db, PAYMENT_EVENTS, GROUP, message):
             # There is no order between streams, so a payment can arrive before its order.
             await db.execute(
                 """
@@ -58,8 +48,8 @@ async def handle_payment(pool: AsyncConnectionPool, message: rsc.Message) -> Non
 
 
 @asynccontextmanager
-async def consuming(stream: str, handler: Handler) -> AsyncIterator[None]:
-    consumer = rsc.AsyncConsumer(stream, GROUP, concurrency=8, handler_timeout=15, handoff_wait=1)
+async def consuming(stream: str, group: str, handler: Handler) -> AsyncIterator[None]:
+    consumer = rsc.AsyncConsumer(stream, group, concurrency=8, handler_timeout=15, handoff_wait=1)
     async with consumer:  # a wrong setting fails the startup
         task = asyncio.create_task(consumer.run(handler, handle_signals=False))
         task.add_done_callback(stop_server_after_error)
@@ -67,7 +57,12 @@ async def consuming(stream: str, handler: Handler) -> AsyncIterator[None]:
             yield
         finally:
             consumer.stop()
-            await task  # until the running handlers have finished
+            try:
+                await task  # until the running handlers have finished
+            except Exception:
+                logging.exception("the consumer has failed")
+                # uvicorn would end by SIGTERM, which systemd takes for a success.
+                os._exit(1)
 
 
 def stop_server_after_error(task: asyncio.Task[rsc.StopReport]) -> None:

@@ -5,11 +5,16 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 from psycopg import AsyncConnection, OperationalError
-from psycopg.pq import TransactionStatus
 from psycopg_pool import AsyncConnectionPool
 
+# The second limit frees the locks of a frozen process. PgBouncer refuses both in a connection URL.
+SET_TIMEOUTS = """
+    SET LOCAL statement_timeout = '5s';
+    SET LOCAL idle_in_transaction_session_timeout = '5s'
+"""
 
-def create_pool(size: int, autocommit: bool = False) -> AsyncConnectionPool:
+
+def create_pool(size: int) -> AsyncConnectionPool:
     """Returns a pool for `DATABASE_URL`, to be opened with `async with`."""
 
     async def check(connection: AsyncConnection) -> None:
@@ -30,15 +35,12 @@ def create_pool(size: int, autocommit: bool = False) -> AsyncConnectionPool:
         # The pool's delay between attempts doubles until this time is up. It then starts over.
         reconnect_timeout=10,
         kwargs={
-            "autocommit": autocommit,
-            # A plan that was prepared for an empty outbox would be slow for a backlog.
+            # A pooler such as PgBouncer can lose prepared statements between transactions.
             "prepare_threshold": None,
             # These three detect a server that has vanished without closing its connections.
             "connect_timeout": 5,
             "keepalives_idle": 10,
             "tcp_user_timeout": 20_000,
-            # The second limit frees the locks of a frozen process.
-            "options": "-c statement_timeout=5s -c idle_in_transaction_session_timeout=5s",
         },
     )
     return pool
@@ -48,7 +50,7 @@ def create_pool(size: int, autocommit: bool = False) -> AsyncConnectionPool:
 async def transaction(pool: AsyncConnectionPool) -> AsyncIterator[AsyncConnection]:
     """Commits if the block ends normally, and rolls back if it raises."""
     async with pool.connection() as db, db.transaction():
+        await db.execute(SET_TIMEOUTS)
         yield db
-        # After an error that the block has caught, PostgreSQL answers a commit by rolling back.
-        if db.info.transaction_status == TransactionStatus.INERROR:
-            raise RuntimeError("the transaction was rolled back")
+        # After an error that the block has caught, this fails. The commit would roll back silently.
+        await db.execute("SELECT 1")

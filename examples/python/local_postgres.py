@@ -1,4 +1,4 @@
-"""A throwaway PostgreSQL server for `dev.py` and the tests. It is not for production."""
+"""A throwaway PostgreSQL server for the tests. It is not for production."""
 
 import os
 import pwd

@@ -1,4 +1,4 @@
-"""Stores an event in the transaction that causes it. `relay.py` publishes it afterwards."""
+"""Stores events for `rsc relay` to publish, and lets handlers recognize their repeats."""
 
 import uuid
 
@@ -15,3 +15,15 @@ async def add(db: AsyncConnection, stream: str, key: str, event: object) -> None
         "INSERT INTO outbox (event_id, stream, event_key, data) VALUES (%s, %s, %s, %s)",
         (uuid.uuid4(), stream, key, data),
     )
+
+
+async def mark_handled(db: AsyncConnection, stream: str, group: str, message: rsc.Message) -> bool:
+    """Returns false for a repeat. Call it in the transaction of the handler's work."""
+    inserted = await db.execute(
+        """
+        INSERT INTO handled_events (stream, group_name, event_id) VALUES (%s, %s, %s)
+        ON CONFLICT DO NOTHING
+        """,
+        (stream, group, message.text("event_id")),
+    )
+    return inserted.rowcount == 1

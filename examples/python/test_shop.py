@@ -1,6 +1,8 @@
 """The application's own tests. Run `pytest` in this directory."""
 
 import contextlib
+import os
+import subprocess
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -36,13 +38,14 @@ def db(postgres: Postgres, monkeypatch: pytest.MonkeyPatch) -> Iterator[psycopg.
     monkeypatch.setenv("DATABASE_URL", postgres.dsn)
     with psycopg.connect(postgres.dsn, autocommit=True) as connection:
         connection.execute("DROP SCHEMA public CASCADE; CREATE SCHEMA public")
+        connection.execute(subprocess.check_output(["rsc", "relay", "--print-schema"]))
         connection.execute((DIRECTORY / "schema.sql").read_bytes())
         yield connection
 
 
 @pytest.fixture
 def client(db: psycopg.Connection, rsc_deployment: Deployment) -> Iterator[TestClient]:
-    """Runs the application with its relays and consumers."""
+    """Runs the application with its consumers."""
     rsc_deployment.create_stream(ORDER_EVENTS, billing.GROUP)
     rsc_deployment.create_stream(PAYMENT_EVENTS, billing.GROUP)
     with TestClient(api.app) as client:
@@ -67,7 +70,15 @@ def wait_until(condition: Callable[[], bool]) -> None:
         time.sleep(0.02)
 
 
-def test_repeated_and_rejected_requests_change_no_invoice(client: TestClient) -> None:
+def relay_once(postgres: Postgres) -> None:
+    """Publishes the outbox to the servers of `rsc_deployment`."""
+    command = ["rsc", "relay", ORDER_EVENTS, PAYMENT_EVENTS, "--once"]
+    subprocess.run(command, env=os.environ | {"RSC_DATABASE_URL": postgres.dsn}, check=True)
+
+
+def test_repeated_and_rejected_requests_change_no_invoice(
+    client: TestClient, postgres: Postgres
+) -> None:
     client.put("/orders/1", json={"total_cents": 500})
     for _ in range(2):
         assert client.put("/orders/1/payments/1", json={"cents": 200}).status_code == 204
@@ -75,6 +86,8 @@ def test_repeated_and_rejected_requests_change_no_invoice(client: TestClient) ->
     assert client.put("/orders/1/payments/2", json={"cents": -1}).status_code == 422
     assert client.put("/orders/2/payments/1", json={"cents": 200}).status_code == 404
     client.put("/orders/1/payments/3", json={"cents": 5})
+
+    relay_once(postgres)
 
     wait_until(lambda: client.get("/invoices/1").json() == {"total_cents": 500, "paid_cents": 205})
 
@@ -105,6 +118,16 @@ async def test_repeated_event_is_booked_once(
 
 
 @pytest.mark.anyio
+async def test_each_group_handles_an_event_once(pool: AsyncConnectionPool) -> None:
+    message = rsc.Message("1", fields={"event_id": str(uuid4())})
+
+    async with database.transaction(pool) as db:
+        assert await outbox.mark_handled(db, ORDER_EVENTS, "billing", message)
+        assert await outbox.mark_handled(db, ORDER_EVENTS, "shipping", message)
+        assert not await outbox.mark_handled(db, ORDER_EVENTS, "shipping", message)
+
+
+@pytest.mark.anyio
 async def test_event_that_cannot_be_encoded_fails_its_transaction(
     pool: AsyncConnectionPool,
 ) -> None:
@@ -119,7 +142,7 @@ async def test_event_that_cannot_be_encoded_fails_its_transaction(
 
 @pytest.mark.anyio
 async def test_caught_database_error_fails_the_transaction(pool: AsyncConnectionPool) -> None:
-    with pytest.raises(RuntimeError, match="rolled back"):
+    with pytest.raises(psycopg.errors.InFailedSqlTransaction):
         async with database.transaction(pool) as db:
             with contextlib.suppress(psycopg.DataError):
                 await db.execute("SELECT 1 / 0")

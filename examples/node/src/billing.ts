@@ -5,6 +5,7 @@ import { Consumer, type Message } from "redis-stream-coordinator";
 
 import { Database } from "./database.js";
 import { ORDER_EVENTS, type OrderPlaced } from "./events.js";
+import * as outbox from "./outbox.js";
 
 @Injectable()
 export class Billing {
@@ -33,12 +34,7 @@ export class Billing {
     const { stream, group } = this.consumer;
     const { customerId, orderId, cents } = message.data;
     await this.database.transaction(async (db) => {
-      const inserted = await db.query(
-        `INSERT INTO handled_events (stream, group_name, event_id) VALUES ($1, $2, $3)
-         ON CONFLICT DO NOTHING`,
-        [stream, group, message.text("event_id")],
-      );
-      if (inserted.rowCount === 0) return; // a repeat
+      if (!(await outbox.markHandled(db, stream, group, message))) return;
       await db.query(
         `INSERT INTO accounts (customer_id, owed_cents, last_order_id) VALUES ($1, $2, $3)
          ON CONFLICT (customer_id) DO UPDATE SET owed_cents = accounts.owed_cents + $2, last_order_id = $3`,

@@ -1,6 +1,12 @@
 import { Injectable, Logger, type OnApplicationShutdown } from "@nestjs/common";
 import { Pool, type PoolClient } from "pg";
 
+// The second limit frees the locks of a frozen process. PgBouncer refuses both as options of the pool.
+const BEGIN = `
+  BEGIN;
+  SET LOCAL statement_timeout = '5s';
+  SET LOCAL idle_in_transaction_session_timeout = '5s'`;
+
 @Injectable()
 export class Database implements OnApplicationShutdown {
   private readonly logger = new Logger(Database.name);
@@ -8,14 +14,11 @@ export class Database implements OnApplicationShutdown {
   /** Each of its queries commits by itself. */
   readonly pool = new Pool({
     connectionString: process.env.DATABASE_URL,
-    // Each of the 16 handlers needs a connection. The relay and the requests share the rest.
+    // Each of the 16 handlers needs a connection. The requests share the rest.
     max: 24,
     connectionTimeoutMillis: 5_000,
-    statement_timeout: 5_000,
     // This detects a server that has vanished without closing its connections.
     query_timeout: 10_000,
-    // This frees the locks of a frozen process.
-    idle_in_transaction_session_timeout: 5_000,
   });
 
   constructor() {
@@ -30,11 +33,11 @@ export class Database implements OnApplicationShutdown {
   async transaction(work: (db: PoolClient) => Promise<void>): Promise<void> {
     const db = await this.pool.connect();
     try {
-      await db.query("BEGIN");
+      await db.query(BEGIN);
       await work(db);
-      // After an error that `work` has caught, PostgreSQL answers a COMMIT by rolling back.
-      const { command } = await db.query("COMMIT");
-      if (command !== "COMMIT") throw new Error("the transaction was rolled back");
+      // After an error that `work` has caught, this fails. The commit would roll back silently.
+      await db.query("SELECT 1");
+      await db.query("COMMIT");
       db.release();
     } catch (error) {
       await db.query("ROLLBACK").then(

@@ -1,4 +1,4 @@
-// An order goes from `Orders` through the outbox, the `Relay` and a stream to `Billing`.
+// An order goes from `Orders` through the outbox, `rsc relay` and a stream to `Billing`.
 
 import { Module } from "@nestjs/common";
 import { NestFactory } from "@nestjs/core";
@@ -6,9 +6,8 @@ import { NestFactory } from "@nestjs/core";
 import { Billing } from "./billing.js";
 import { Database } from "./database.js";
 import { Orders } from "./orders.js";
-import { Relay } from "./relay.js";
 
-@Module({ controllers: [Orders], providers: [Billing, Database, Relay] })
+@Module({ controllers: [Orders], providers: [Billing, Database] })
 class AppModule {}
 
 const app = await NestFactory.create(AppModule);

@@ -1,8 +1,8 @@
-// Stores an event in the transaction that causes it. The `Relay` publishes it afterwards.
+// Stores events for `rsc relay` to publish, and lets handlers recognize their repeats.
 
 import { randomUUID } from "node:crypto";
 import type { PoolClient } from "pg";
-import { encodeData } from "redis-stream-coordinator";
+import { encodeData, type Message } from "redis-stream-coordinator";
 
 /** Write or lock the key's own row first, so that its events stay in order. */
 export async function add(db: PoolClient, stream: string, key: string, event: unknown): Promise<void> {
@@ -10,4 +10,14 @@ export async function add(db: PoolClient, stream: string, key: string, event: un
   const data = encodeData(event);
   const insert = "INSERT INTO outbox (event_id, stream, event_key, data) VALUES ($1, $2, $3, $4)";
   await db.query(insert, [randomUUID(), stream, key, data]);
+}
+
+/** Returns false for a repeat. Call it in the transaction of the handler's work. */
+export async function markHandled(db: PoolClient, stream: string, group: string, message: Message): Promise<boolean> {
+  const inserted = await db.query(
+    `INSERT INTO handled_events (stream, group_name, event_id) VALUES ($1, $2, $3)
+     ON CONFLICT DO NOTHING`,
+    [stream, group, message.text("event_id")],
+  );
+  return inserted.rowCount === 1;
 }

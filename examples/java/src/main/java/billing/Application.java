@@ -5,7 +5,7 @@ import org.springframework.boot.autoconfigure.SpringBootApplication;
 import org.springframework.transaction.annotation.EnableTransactionManagement;
 import org.springframework.transaction.annotation.RollbackOn;
 
-/** An order goes from {@link Orders} through the {@link Outbox}, the {@link Relay} and a stream to {@link Invoices}. */
+/** An order goes from {@link Orders} through the {@link Outbox}, the relay and a stream to {@link Invoices}. */
 @SpringBootApplication
 // By default, Spring commits after a checked exception.
 @EnableTransactionManagement(rollbackOn = RollbackOn.ALL_EXCEPTIONS)

@@ -2,7 +2,6 @@ package billing;
 
 import dev.rsc.Message;
 import dev.rsc.spring.RscListener;
-import java.util.UUID;
 import org.springframework.jdbc.core.JdbcTemplate;
 import org.springframework.stereotype.Service;
 import org.springframework.transaction.annotation.Transactional;
@@ -12,20 +11,18 @@ class Invoices {
     private static final String GROUP = "billing";
 
     private final JdbcTemplate database;
+    private final HandledEvents handledEvents;
 
-    Invoices(JdbcTemplate database) {
+    Invoices(JdbcTemplate database, HandledEvents handledEvents) {
         this.database = database;
+        this.handledEvents = handledEvents;
     }
 
     @RscListener(stream = OrderEvent.STREAM, group = GROUP)
     @Transactional
     void apply(Message<OrderEvent> message) {
         // An event can arrive twice, so its ID commits together with its effect.
-        var markHandled = """
-                INSERT INTO handled_events (stream, group_name, event_id) VALUES (?, ?, ?)
-                ON CONFLICT DO NOTHING""";
-        var eventId = UUID.fromString(message.text("event_id"));
-        if (database.update(markHandled, OrderEvent.STREAM, GROUP, eventId) == 0) {
+        if (!handledEvents.mark(OrderEvent.STREAM, GROUP, message)) {
             return;
         }
         if (message.payload() instanceof OrderEvent.Priced order) {

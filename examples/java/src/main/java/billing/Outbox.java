@@ -11,7 +11,7 @@ import org.springframework.stereotype.Component;
 import org.springframework.transaction.annotation.Propagation;
 import org.springframework.transaction.annotation.Transactional;
 
-/** Stores an event in the transaction that causes it. The {@link Relay} publishes it afterwards. */
+/** Stores an event in the transaction that causes it. {@code rsc relay} publishes it afterwards. */
 @Component
 class Outbox {
     private final JdbcTemplate database;

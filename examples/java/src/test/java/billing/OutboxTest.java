@@ -7,10 +7,12 @@ import dev.rsc.spring.RscTest;
 import org.junit.jupiter.api.Test;
 import org.springframework.beans.factory.annotation.Autowired;
 import org.springframework.boot.test.context.SpringBootTest;
+import org.springframework.context.annotation.Import;
 import org.springframework.jdbc.core.simple.JdbcClient;
 
 @SpringBootTest
 @RscTest
+@Import(TestDatabase.class)
 class OutboxTest {
     @Autowired Orders orders;
     @Autowired JdbcClient database;
