@@ -17,7 +17,7 @@ import httpx2
 import psycopg
 import pytest
 from adapters import EXAMPLES, Django, Example, Java, Node, Python, Rust
-from servers import REDIS_SERVER, RSC, Servers, free_port, is_listening, wait_until
+from servers import REDIS_SERVER, ROOT, RSC, Servers, free_port, is_listening, wait_until
 from support import Program, Stream, in_thread
 
 from rsc.testing import Deployment
@@ -156,6 +156,23 @@ def test_rust_serves_readiness_and_metrics() -> None:
     with run(Rust()) as running:
         assert running.client.get("/ready").is_success
         wait_until(lambda: 'stream="order-events"' in running.client.get("/metrics").text)
+
+
+def test_sql_of_the_guide_publishes_an_event_and_prunes_only_old_ids() -> None:
+    guide = (ROOT / "docs/guides/database.md").read_text()
+    publish, prune = re.findall(r"^```sql\n(.*?)^```", guide, re.MULTILINE | re.DOTALL)
+    with run(Rust()) as running:
+        running.request(1)
+        running.wait_until_booked(1)
+        running.query("UPDATE handled_events SET handled_at = handled_at - interval '31 days'")
+
+        running.query(publish)
+        account = f"/customers/{KEY}/account"
+        wait_until(lambda: running.client.get(account).json() == {"owed_cents": 501})
+        running.query(prune)
+
+        is_new = "SELECT handled_at > current_timestamp - interval '1 day' FROM handled_events"
+        assert running.query(is_new) == [(True,)]
 
 
 class CoordinatorProxy(socketserver.ThreadingTCPServer):

@@ -6,7 +6,14 @@ import pytest
 from adapters import EXAMPLES
 from servers import ROOT
 
-SOURCES = "python/*.*", "django/outbox/*.py", "node/src/*.ts", "java/src/**/*.*"
+SOURCES = [
+    "python/*.*",
+    "django/*/*.py",
+    "node/src/*.ts",
+    "prisma/src/*.ts",
+    "java/src/**/*.*",
+    "rust/src/*.rs",
+]
 
 
 def without_indentation(text: str) -> str:
@@ -16,7 +23,7 @@ def without_indentation(text: str) -> str:
 @pytest.mark.parametrize(
     ("page", "heading", "languages"),
     [
-        ("guides/database.md", "# Use a database", "sql|python|ts|java"),
+        ("guides/database.md", "# Use a database", "python|ts|java|rust,ignore"),
         ("guides/java.md", "# Java and Spring Boot", "java|properties"),
         ("guides/node.md", "## Run in Nest", "ts"),
         ("guides/python.md", "### Run in FastAPI's lifespan", "python"),
