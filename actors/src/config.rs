@@ -41,7 +41,7 @@ pub struct CoordinatorSettings {
     pub max_shard_count: u32,
     /// Whether streams may be created on a Redis that would lose their messages.
     pub allow_data_loss: bool,
-    /// The number of replicas that must confirm a write. Grants are withheld until they have.
+    /// The least number of replicas that clients must wait for: `redis.wait-replicas`, or 0 if it is unset.
     pub wait_replicas: u32,
     /// The Redis database that clients must use. `None` for the memory store.
     pub deployment: Option<DeploymentIdentity>,

@@ -217,8 +217,7 @@ impl CoordinatorError {
 
     /// Returns the error for a change or a read that too few replicas have confirmed.
     pub fn unreplicated() -> Self {
-        let message =
-            "with redis.wait-replicas, too few Redis replicas have confirmed the latest writes in time";
+        let message = "too few Redis replicas have confirmed the latest writes in time";
         Self::new(ErrorCode::RedisUnavailable, message).with_retry_hint()
     }
 

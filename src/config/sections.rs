@@ -121,8 +121,9 @@ pub(crate) struct RedisConfig {
     pub(crate) command_timeout: Duration,
     /// Maps the `host:port` that a cluster node or sentinel announces to a reachable address.
     pub(crate) node_mappings: BTreeMap<String, String>,
-    /// Replicas that must confirm messages, acknowledgements, grants and admin changes, 0 to 10.
-    pub(crate) wait_replicas: u32,
+    /// The least number of replicas that must confirm a write, up to 10, beside all that are in sync. With
+    /// 0, no write waits.
+    pub(crate) wait_replicas: Option<u32>,
 }
 
 impl Default for RedisConfig {
@@ -140,7 +141,7 @@ impl Default for RedisConfig {
             connect_timeout: Duration::from_secs(2),
             command_timeout: Duration::from_millis(1_500),
             node_mappings: BTreeMap::new(),
-            wait_replicas: 0,
+            wait_replicas: None,
         }
     }
 }

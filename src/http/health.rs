@@ -156,6 +156,7 @@ async fn check(state: &AppState, streams: &Streams) -> (Health, InstanceState) {
             write_error: coordinator.health().global_write_error(),
             out_of_memory,
             replica_shortfalls,
+            replica_warnings: coordinator.health().replica_warnings(),
         },
         group_count,
         unhealthy_groups,
@@ -205,8 +206,8 @@ fn describe_memory(node: &MemoryProblem) -> String {
 fn replication_problem(unreplicated_groups: usize) -> Option<String> {
     (unreplicated_groups > 0).then(|| {
         format!(
-            "grants are withheld for {}: with redis.wait-replicas, too few replicas have \
-             acknowledged the latest commits in time; restore the replicas",
+            "grants are withheld for {}: too few replicas have acknowledged the latest commits in time; \
+             restore the replicas",
             rsc_protocol::pluralize(unreplicated_groups as u64, "group")
         )
     })

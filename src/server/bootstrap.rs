@@ -116,7 +116,7 @@ pub(crate) fn coordinator_settings(config: &Config, instance_id: &str) -> Coordi
         allow_data_loss: config.redis.allow_data_loss,
         default_shard_count: DEFAULT_SHARD_COUNT.min(config.streams.max_shard_count),
         max_shard_count: config.streams.max_shard_count,
-        wait_replicas: config.redis.wait_replicas,
+        wait_replicas: config.redis.wait_replicas.unwrap_or(0),
         deployment: deployment_identity(config),
     }
 }

@@ -47,7 +47,7 @@ pub(super) enum MutexState {
     MaybeHeld,
 }
 
-/// The replication of the stored metadata. Only relevant with `redis.wait-replicas` (protocol: "Replicas").
+/// The replication of the stored metadata. Only relevant if Redis has replicas (protocol: "Replicas").
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Replication {
     /// Enough replicas have every grant.

@@ -116,7 +116,7 @@ impl Actors {
         let in_doubt = request.in_doubt(group);
         let is_heartbeat = request.as_heartbeat().is_some();
         if matches!(&request, Request::Delete(delete) if !delete.dry_run)
-            && shared.storage.settings.wait_replicas > 0
+            && shared.storage.store.is_replicated(group)
             // Confirms an earlier attempt. Without replicas, it also fails before it can delay heartbeats.
             && let Err(error) = Box::pin(rsc_store::confirmed(shared.catalog.presence(group))).await
         {

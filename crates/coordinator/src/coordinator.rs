@@ -200,7 +200,8 @@ impl Coordinator {
             Response::Heartbeat(response) => {
                 let wait_replicas = self.settings().wait_replicas;
                 let deployment = self.settings().deployment.clone();
-                Ok(HeartbeatResponse { wait_replicas, deployment, ..*response })
+                let replicated_masters = self.groups.storage.store.replicated_masters();
+                Ok(HeartbeatResponse { wait_replicas, replicated_masters, deployment, ..*response })
             }
             _ => Err(CoordinatorError::internal()),
         }

@@ -6,6 +6,7 @@ use thiserror::Error;
 use crate::deployment::DeploymentIdentity;
 use crate::names::{MAX_NAME_BYTES, NameError, check_member_id};
 use crate::ordering::KeyWatermark;
+use crate::replicas::ReplicatedMaster;
 use crate::time::Timestamp;
 use crate::{Epoch, FencingToken, HeartbeatEpoch, MetadataVersion};
 
@@ -408,9 +409,13 @@ pub struct HeartbeatResponse {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<crate::key_watermark::EncodedKeyWatermark>))]
     pub key_watermark: Option<KeyWatermark>,
-    /// The number of replicas that must confirm the member's writes. Absent if 0 (extension).
+    /// The least number of replicas that must confirm the member's writes. Absent if 0 (extension).
     #[serde(default, skip_serializing_if = "crate::routing::is_zero")]
     pub wait_replicas: u32,
+    /// The masters whose in-sync replicas must confirm the member's writes. Absent if there are none
+    /// (extension).
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub replicated_masters: Vec<ReplicatedMaster>,
     /// The Redis database that the member must use. Absent if the coordinator has none (extension).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub deployment: Option<DeploymentIdentity>,

@@ -48,7 +48,7 @@ pub struct Health {
     pub persistence_problems: Vec<crate::problems::Problem>,
     /// Metadata keys that are in the index but do not exist.
     pub missing: Vec<String>,
-    /// Groups on this instance whose grants are withheld until `redis.wait-replicas` replicas have
+    /// Groups on this instance whose grants are withheld until the replicas of Redis have
     /// acknowledged them.
     pub unreplicated_groups: usize,
 }
@@ -86,6 +86,10 @@ pub struct StoreHealth {
     /// The masters whose streams wait for replicas. Absent if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub replica_shortfalls: Vec<ReplicaShortfall>,
+    /// The masters whose writes go on without replicas that they have or have had. Absent if there are none.
+    /// They do not affect `status`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub replica_warnings: Vec<crate::replicas::ReplicaWarning>,
 }
 
 /// Where group metadata is kept.
@@ -119,7 +123,7 @@ pub struct ReplicaShortfall {
     pub node: String,
     /// The value of `redis.wait-replicas`, or the number of in-sync replicas if that is higher.
     pub required: u32,
-    /// The value of `redis.wait-replicas`.
+    /// The value of `redis.wait-replicas`, or 0 if it is unset.
     pub configured: u32,
     /// The number of replicas that confirmed a probe in time.
     pub confirmed: u32,
@@ -140,11 +144,12 @@ pub fn describe_shortfall(
         [address] => format!("replica {address} is slow, so "),
         addresses => format!("replicas {} are slow, so ", addresses.join(", ")),
     };
-    let in_sync = if required > configured { ", and Sentinel can promote any in-sync replica" } else { "" };
-    format!(
-        "{slow}{confirmed} of the {required} replicas confirmed a write in time (redis.wait-replicas is \
-         {configured}{in_sync})"
-    )
+    let rule = if required > configured {
+        "a failover can promote any in-sync replica".to_owned()
+    } else {
+        format!("redis.wait-replicas is {configured}")
+    };
+    format!("{slow}{confirmed} of the {required} replicas confirmed a write in time ({rule})")
 }
 
 /// A group that rejects heartbeats.

@@ -51,6 +51,7 @@ mod openapi;
 pub mod ordering;
 pub mod pending;
 pub mod problems;
+pub mod replicas;
 pub mod resize;
 pub mod retained;
 pub mod routing;

@@ -8,6 +8,7 @@ use crate::hash::redis_slot;
 use crate::keys::{shard_key, stream_key_pattern};
 use crate::names::GroupKey;
 use crate::ordering::ShardLayout;
+use crate::replicas::ReplicatedMaster;
 
 /// The name of the shard hash, for clients that check it.
 pub const SHARD_HASH: &str = "murmur3_32";
@@ -45,9 +46,13 @@ pub struct ProducerRouting {
     /// Whether every shard rejects layouts older than `layout` (extension).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub fenced: bool,
-    /// The number of replicas that must confirm the producer's writes. Absent if 0 (extension).
+    /// The least number of replicas that must confirm the producer's writes. Absent if 0 (extension).
     #[serde(default, skip_serializing_if = "is_zero")]
     pub wait_replicas: u32,
+    /// The masters whose in-sync replicas must confirm the producer's writes. Absent if there are none
+    /// (extension).
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub replicated_masters: Vec<ReplicatedMaster>,
     /// The Redis database that the producer must use. Absent if the coordinator has none (extension).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub deployment: Option<DeploymentIdentity>,
@@ -99,6 +104,7 @@ impl ProducerRouting {
             layout: ShardLayout::initial(shard_count),
             fenced: false,
             wait_replicas: 0,
+            replicated_masters: Vec::new(),
             deployment: None,
         }
     }

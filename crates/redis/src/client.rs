@@ -4,12 +4,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redis::{Cmd, Value};
+use rsc_protocol::replicas::{ReplicaWarning, ReplicatedMaster};
 use tokio::time::Instant;
 
 use crate::connection::claim::Claim;
 use crate::connection::pool::{ConnectionRole, Node};
 use crate::connection::reconnect::{Deadlines, Reply, pad_replies};
-use crate::connection::replication::{NodeReplies, ReplicaWait, Replicated};
+use crate::connection::replica_policy::{ReplicaPolicy, ReplicaWait};
+use crate::connection::replication::{NodeReplies, Replicated};
 use crate::error::{CommandError, RedisClientError, ServerError};
 use crate::topology::cluster::Cluster;
 
@@ -55,7 +57,7 @@ impl RedisClient {
     /// Like [`Self::send_independent`], followed by `WAIT` in the same pipeline (ADR 0018).
     ///
     /// Concurrent calls for one server share a pipeline and its `WAIT`, on a connection that carries
-    /// nothing else, so `commands` must not block. `role` applies only if `wait.replicas` is 0.
+    /// nothing else, so `commands` must not block. `role` applies only if no replica is waited for.
     ///
     /// `WAIT` covers only what its connection wrote. To confirm an earlier attempt, a command must
     /// write again. After `NOSCRIPT`, which is returned as usual, send the `EVAL` through this method.
@@ -64,13 +66,13 @@ impl RedisClient {
         role: ConnectionRole,
         key: &str,
         commands: &[Cmd],
-        wait: ReplicaWait,
+        wait: ReplicaWait<'_>,
         deadlines: Deadlines<'_>,
     ) -> Replicated {
         match self {
             RedisClient::Single(node) => {
                 let NodeReplies { replies, unconfirmed } =
-                    node.send(role, key, commands, wait, deadlines).await;
+                    node.send(role, key, commands, wait, |_| true, deadlines).await;
                 let replies = match replies {
                     Ok(replies) => pad_replies(replies, commands.len()),
                     Err(failure) => vec![Err(failure); commands.len()],
@@ -134,6 +136,39 @@ impl RedisClient {
         match self {
             RedisClient::Single(_) => keys.take(1).collect(),
             RedisClient::Cluster(cluster) => cluster.one_key_per_master(keys),
+        }
+    }
+
+    /// Returns whether a coordinator's write to `key` would now wait for replicas, or have to ask for them.
+    pub fn waits_for_replicas(&self, key: &str, policy: &ReplicaPolicy) -> bool {
+        *policy != ReplicaPolicy::Never
+            && self.cached_owner(key).is_none_or(|node| node.waits_for_replicas(policy))
+    }
+
+    /// Returns whether the master of `key` is among the [`Self::replicated_masters`], or is unknown.
+    pub fn is_replicated(&self, key: &str, policy: &ReplicaPolicy) -> bool {
+        *policy != ReplicaPolicy::Never
+            && self.cached_owner(key).is_none_or(|node| node.announcement(policy, 0).is_some())
+    }
+
+    /// Returns the masters whose replicas the clients of a coordinator with `policy` must watch.
+    pub fn replicated_masters(&self, policy: &ReplicaPolicy) -> Vec<ReplicatedMaster> {
+        if *policy == ReplicaPolicy::Never {
+            return Vec::new();
+        }
+        self.cached_masters().iter().filter_map(|(slot, node)| node.announcement(policy, *slot)).collect()
+    }
+
+    /// Returns the watched masters whose writes do not wait for the replicas that they have or have had.
+    pub fn replica_warnings(&self) -> Vec<ReplicaWarning> {
+        self.cached_masters().iter().filter_map(|(_, node)| node.replica_warning()).collect()
+    }
+
+    /// Returns each known master with one of its cluster slots.
+    fn cached_masters(&self) -> Vec<(u16, Arc<Node>)> {
+        match self {
+            RedisClient::Single(node) => vec![(0, Arc::clone(node))],
+            RedisClient::Cluster(cluster) => cluster.cached_masters(),
         }
     }
 

@@ -25,8 +25,10 @@ pub use connection::claim::Claim;
 pub use connection::dial::{Dialer, ServerKind};
 pub use connection::pool::{ConnectionRole, Node};
 pub use connection::reconnect::{Connection, Deadlines, MasterResolver, Reply, Target};
-pub use connection::replication::{ReplicaWait, Replicated};
+pub use connection::replica_policy::{ReplicaPolicy, ReplicaWait};
+pub use connection::replication::Replicated;
 pub use connection::runtime::{IoRuntime, use_thread_local_connections};
+pub use connection::witness::Testimony;
 pub use deployment::Deployment;
 pub use error::{
     Cause, CommandError, ErrorDetail, Hint, InvalidValue, KeyHint, NameStyle, PasswordFileError,

@@ -20,7 +20,6 @@ pub(crate) struct Deployment {
     pub(crate) redis: RedisServer,
     /// A TOML table that is added to `security.users`, or an empty string.
     extra_user: String,
-    wait_replicas: u32,
     /// Exists only with [`Server::Replicated`].
     replica: Option<RedisServer>,
     /// The certificate of coordinators that use TLS. It is its own CA.
@@ -36,8 +35,8 @@ pub(crate) enum Server<'a> {
     Coordinators(&'a Path, usize),
     /// Like `Coordinators`, but each group's members are spread over all instances.
     RoundRobin(&'a Path, usize),
-    /// The coordinator binary and `redis.wait-replicas`, for one instance whose Redis has a replica.
-    Replicated(&'a Path, u32),
+    /// The coordinator binary for one instance, and the round trip to the replica of its Redis.
+    Replicated(&'a Path, Duration),
 }
 
 impl Deployment {
@@ -47,7 +46,6 @@ impl Deployment {
             children: Vec::new(),
             redis: RedisServer::start(),
             extra_user,
-            wait_replicas: 0,
             replica: None,
             certificate: None,
             ports: Vec::new(),
@@ -79,9 +77,11 @@ impl Deployment {
         let mut deployment = Deployment::new(String::new())?;
         let (rsc, count) = match server {
             Server::Coordinators(rsc, count) | Server::RoundRobin(rsc, count) => (rsc, count),
-            Server::Replicated(rsc, wait_replicas) => {
-                deployment.replica = Some(deployment.redis.start_replica());
-                deployment.wait_replicas = wait_replicas;
+            Server::Replicated(rsc, round_trip) => {
+                deployment.replica = Some(match round_trip {
+                    Duration::ZERO => deployment.redis.start_replica(),
+                    delay => deployment.redis.start_distant_replica(delay),
+                });
                 (rsc, 1)
             }
         };
@@ -113,7 +113,6 @@ impl Deployment {
 [redis]
 allow-data-loss = true
 urls = ["redis://127.0.0.1:{}"]
-wait-replicas = {}
 [security]
 token-secret = "0123456789abcdef0123456789abcdef"
 users = [{{ username = "bench", password = "bench", roles = ["ADMIN"] }}, {}]
@@ -122,7 +121,6 @@ authenticate-member-api = true
 mutations-per-minute = 0
 "#,
             self.redis.port(),
-            self.wait_replicas,
             self.extra_user
         );
         fs::write(&path, text)?;

@@ -59,6 +59,14 @@ enum Command {
         #[arg(long, default_value_t = 200_000, value_parser = clap::value_parser!(u64).range(1..=10_000_000))]
         messages: u64,
     },
+    /// Measure what waiting for a near and for a distant replica costs a producer and a consumer.
+    Replicas {
+        #[command(flatten)]
+        program: Program,
+        /// Number of messages per run.
+        #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(10_000..=10_000_000))]
+        messages: u64,
+    },
     /// Compare `rsc consume --discard` with a plain Redis loop and another version, on a backlog.
     Drain {
         #[command(flatten)]
@@ -112,6 +120,7 @@ fn main() -> anyhow::Result<()> {
         Command::Isolation { program, seconds } => isolation::run(&program, Duration::from_secs(seconds)),
         Command::Takeover(program) => takeover::run(&program),
         Command::Messages { program, messages } => messages::run(&program, messages),
+        Command::Replicas { program, messages } => messages::replicas::run(&program, messages),
         Command::Drain { program, baseline, messages } => {
             messages::drain::run(&program, baseline.as_deref(), messages)
         }

@@ -22,8 +22,7 @@ const WITH_WILLS: &str = "one, with wills";
 pub(crate) fn run(rsc: &Path, shapes: &[String]) -> Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let one = ("one coordinator", Server::Coordinators(rsc, 1));
-    // With `redis.wait-replicas`, heartbeats cannot take the fast path.
-    let waiting = ("one, wait-replicas", Server::Replicated(rsc, 1));
+    let waiting = ("one, with a replica", Server::Replicated(rsc, Duration::ZERO));
     let mut cases = vec![
         (100, 10, one),
         (1_000, 10, one),

@@ -13,8 +13,8 @@ const ADMIN_USER: &str = "sentinel-admin";
 const SENTINEL_PERMISSIONS: &str = "resetchannels &__sentinel__:hello +ping +info +role +subscribe +publish \
     +multi +exec +slaveof +replicaof +failover +config|rewrite +client|setname +client|kill +script|kill";
 /// The rights of coordinators and applications on a sentinel. `@connection` alone includes `CLIENT KILL`.
-const LOOKUP_PERMISSIONS: &str =
-    "+@connection -@dangerous +sentinel|get-master-addr-by-name +sentinel|replicas +sentinel|ckquorum";
+const LOOKUP_PERMISSIONS: &str = "+@connection -@dangerous +sentinel|get-master-addr-by-name +sentinel|master \
+    +sentinel|replicas +sentinel|ckquorum";
 
 /// A Redis server on the host of a sentinel.
 #[derive(PartialEq, Eq)]

@@ -17,7 +17,7 @@ pub(super) fn check(validator: &Validator<'_>) -> ValidationResult {
         node_mappings(validator, redis)?;
         login(validator, redis)?;
     }
-    validator.within("redis.wait-replicas", redis.wait_replicas, 0, MAX_WAIT_REPLICAS)
+    validator.within("redis.wait-replicas", redis.wait_replicas.unwrap_or(0), 0, MAX_WAIT_REPLICAS)
 }
 
 fn store(validator: &Validator<'_>) -> ValidationResult {
@@ -29,13 +29,13 @@ fn store(validator: &Validator<'_>) -> ValidationResult {
             format!("no Redis is used with store.type memory ({store}); remove one of them"),
         );
     }
-    let replicas = validator.config.redis.wait_replicas;
+    let replicas = validator.config.redis.wait_replicas.unwrap_or(0);
     if validator.config.store.store_type == StoreType::Memory && replicas > 0 {
         let store = (validator.origin)("store.type");
         return validator.reject(
             "redis.wait-replicas",
             format!(
-                "is {replicas}, but store.type memory ({store}) has no replicas; set it to 0, or use redis"
+                "is {replicas}, but store.type memory ({store}) has no replicas; remove it, or use redis"
             ),
         );
     }

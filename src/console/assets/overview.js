@@ -329,6 +329,7 @@ export class OverviewPage {
         health.persistenceProblems?.map(({ title, detail, nextStep }) =>
           h("p", { class: "warning" }, `${title}. ${detail} ${nextStep.text}.`),
         ),
+        ...(health.store.replicaWarnings ?? []).map(({ message }) => h("p", { class: "error" }, message)),
         h(
           "dl",
           { class: "facts" },

@@ -1,5 +1,7 @@
 //! `GET …/producer-routing` (protocol: "Producer routing").
 
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+
 use actix_web::http::header::{CACHE_CONTROL, ETAG, EntityTag, Header, HeaderValue, IfNoneMatch};
 use actix_web::web::Data;
 use actix_web::{HttpRequest, HttpResponse};
@@ -49,8 +51,13 @@ fn entity_tag(routing: &ProducerRouting) -> EntityTag {
         let id = deployment.claim.as_ref().map_or("", |claim| &claim.id);
         format!("-{}-{}", deployment.database, utf8_percent_encode(id, NON_ALPHANUMERIC))
     });
+    // The tag of a large cluster must still fit in a header.
+    let replicated = match &routing.replicated_masters[..] {
+        [] => String::new(),
+        masters => format!("-{:x}", BuildHasherDefault::<DefaultHasher>::new().hash_one(masters)),
+    };
     EntityTag::new_strong(format!(
-        "{}-{}-{}-{token}-{layout}-{}{deployment}",
+        "{}-{}-{}-{token}-{layout}-{}{deployment}{replicated}",
         routing.metadata_version, routing.shard_count, routing.routing_cache_ttl_ms, routing.wait_replicas
     ))
 }
@@ -69,6 +76,7 @@ mod tests {
     use actix_web::http::header::IF_NONE_MATCH;
     use actix_web::test::TestRequest;
     use rsc_protocol::deployment::DeploymentIdentity;
+    use rsc_protocol::replicas::ReplicatedMaster;
     use rsc_protocol::{GroupKey, MetadataVersion};
 
     use super::*;
@@ -93,6 +101,14 @@ mod tests {
             routing(3, 7, "token", 30_000),
             routing(3, 7, "", 30_000),
             routing(3, 7, "tok", 29_999),
+            ProducerRouting {
+                replicated_masters: vec![ReplicatedMaster {
+                    slot: 0,
+                    replicas: 1,
+                    replication_id: "a".into(),
+                }],
+                ..routing(3, 7, "tok", 30_000)
+            },
             ProducerRouting { wait_replicas: 1, ..routing(3, 7, "tok", 30_000) },
             ProducerRouting {
                 deployment: Some(DeploymentIdentity { database: 1, claim: None }),

@@ -209,7 +209,7 @@ const FAULTS: &[Metric] = define! {
     Counter rsc_correction_started_total() "Metadata corrections started.";
     Counter rsc_correction_restarted_total() "Metadata corrections restarted after further loss.";
     Counter rsc_metadata_version_regression_total()
-        "Loads of metadata older than this instance's last commit. With `redis.wait-replicas`, lost \
+        "Loads of metadata older than this instance's last commit. If Redis has replicas, lost \
          lease renewals alone do not count.";
     Counter rsc_metadata_missing_total() "Transactions that found no metadata.";
     Counter rsc_metadata_corrupt_total()
@@ -224,7 +224,7 @@ const FAULTS: &[Metric] = define! {
         "Invariant violations after a decision. Always a bug.";
     Counter rsc_decide_panic_total() "Panics in the state machine. Always a bug.";
     Counter rsc_replica_shortfall_total()
-        "Commits acknowledged by fewer replicas than `redis.wait-replicas` requires.";
+        "Commits acknowledged by fewer replicas than are required.";
     Gauge rsc_redis_missing_replicas(node)
         "How many of the required replicas of a master do not confirm writes. Its streams \
          wait while this is above 0.";

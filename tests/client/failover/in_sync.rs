@@ -1,15 +1,22 @@
-//! Which replicas a client waits for behind sentinels (protocol: "In-sync replicas").
+//! Which replicas a client waits for, and who vouches for a master that has lost one
+//! (protocol: "In-sync replicas").
 
 use std::time::Duration;
 
 use rsc_redis::{
-    ConnectionRole, ConnectionSettings, Deployment, RedisMode, ReplicaWait, Replicated, ReplicationError,
+    ConnectionRole, ConnectionSettings, Deployment, RedisMode, ReplicaPolicy, ReplicaWait, Replicated,
+    ReplicationError,
 };
-use rsc_testkit::{RedisSentinel, SentinelSettings, wait_until};
+use rsc_testkit::{ClusterSettings, RedisCluster, RedisSentinel, SentinelSettings, wait_until};
 use tokio::time::{Instant, sleep};
+
+use super::servers::refuse_replicas;
 
 /// Ten times the default, so that a `WAIT` which runs to its end stands out.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Longer than a lost replica stays required where there is no witness.
+const BEYOND_TIMER: Duration = Duration::from_secs(9);
 
 /// Starts servers that fail over only on request.
 fn start_servers() -> RedisSentinel {
@@ -25,14 +32,14 @@ fn connect(redis: &RedisSentinel) -> Deployment {
     Deployment::new(&settings).unwrap()
 }
 
-/// Writes with `wait-replicas = 1`, and waits for less time than a replica needs to leave the set.
+/// Writes with the default policy, and waits for less time than a replica needs to leave the set.
 async fn write(deployment: &Deployment) -> Replicated {
     write_within(deployment, Duration::from_millis(750)).await
 }
 
 async fn write_within(deployment: &Deployment, timeout: Duration) -> Replicated {
     let commands = [redis::cmd("INCR").arg("counter").to_owned()];
-    let wait = ReplicaWait { replicas: 1, timeout };
+    let wait = ReplicaWait { policy: &ReplicaPolicy::configured(None), timeout };
     let deadline = Instant::now() + COMMAND_TIMEOUT;
     deployment
         .client
@@ -108,7 +115,7 @@ async fn new_master_does_not_wait_for_the_crashed_one() {
 }
 
 #[tokio::test]
-async fn without_info_only_wait_replicas_counts() {
+async fn without_info_no_replica_is_required() {
     let redis = start_servers();
     let deployment = connect(&redis);
     wait_until("a write is confirmed", async || is_confirmed(&deployment).await).await;
@@ -117,4 +124,55 @@ async fn without_info_only_wait_replicas_counts() {
     redis.kill(1);
 
     assert!(is_confirmed(&deployment).await);
+}
+
+#[tokio::test]
+async fn master_that_the_sentinels_cannot_reach_confirms_nothing_without_its_replicas() {
+    let redis = start_servers();
+    let deployment = connect(&redis);
+    wait_until("a write is confirmed", async || is_confirmed(&deployment).await).await;
+
+    redis.server(0).exec(&["ACL", "SETUSER", "default", "-ping"]);
+    refuse_replicas(redis.server(0));
+
+    assert!(write_within(&deployment, BEYOND_TIMER).await.unconfirmed.is_some());
+    redis.server(0).exec(&["ACL", "SETUSER", "default", "+ping"]);
+    wait_until("the sentinels vouch for the master", async || is_confirmed(&deployment).await).await;
+}
+
+#[tokio::test]
+async fn timer_stands_in_for_sentinels_that_may_not_be_asked() {
+    let redis = start_servers();
+    for sentinel in redis.sentinels() {
+        let allowed = ["+sentinel|get-master-addr-by-name", "+sentinel|replicas"];
+        redis.sentinel(sentinel).exec(&[&["ACL", "SETUSER", "default", "-sentinel"], &allowed[..]].concat());
+    }
+    let deployment = connect(&redis);
+    wait_until("a write is confirmed", async || is_confirmed(&deployment).await).await;
+
+    let started = Instant::now();
+    redis.kill(1);
+
+    assert!(write_within(&deployment, COMMAND_TIMEOUT).await.into_results()[0].is_ok());
+    assert!(started.elapsed() >= Duration::from_secs(8), "{:?}", started.elapsed());
+}
+
+#[tokio::test]
+async fn master_that_the_other_masters_do_not_answer_confirms_nothing_without_its_replica() {
+    let arguments = ["--cluster-node-timeout", "15000"].map(str::to_owned).to_vec();
+    let cluster = RedisCluster::start_with(ClusterSettings { arguments, ..ClusterSettings::default() });
+    let settings =
+        ConnectionSettings { mode: RedisMode::Cluster, urls: cluster.urls(), ..ConnectionSettings::new("") };
+    let deployment = Deployment::new(&settings).unwrap();
+    let master = cluster.master_of("counter");
+    (0..2).for_each(|_| cluster.node(master).write_replicated(&["INCR", "counter"], 1));
+    wait_until("a write is confirmed", async || is_confirmed(&deployment).await).await;
+
+    let others = || cluster.indices().filter(|index| *index != master);
+    others().for_each(|index| cluster.pause(index));
+    refuse_replicas(cluster.node(master));
+
+    assert!(write_within(&deployment, BEYOND_TIMER).await.unconfirmed.is_some());
+    others().for_each(|index| cluster.resume(index));
+    wait_until("the masters vouch for the master", async || is_confirmed(&deployment).await).await;
 }

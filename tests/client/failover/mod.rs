@@ -1,8 +1,10 @@
-//! Accounts for every message through real Sentinel and Cluster failovers, with `wait-replicas`.
+//! Accounts for every message through real failovers: with Sentinel, on a cluster and behind one
+//! address.
 //!
 //! `make failover` runs the ignored tests on Redis 8.8 and Valkey. Redis 7.0 is not enough: its
 //! `WAIT` also covers the writes of other connections, which hides a retry that writes nothing.
 
+mod defaults;
 mod in_sync;
 mod maintenance;
 mod servers;
@@ -32,11 +34,13 @@ enum Resize {
 }
 
 /// Injects `fault` under load, and checks what a running group and a later one receive.
-async fn run(servers: Servers, wait_replicas: u32, fault: Fault, resize: Resize) {
+async fn run(servers: Servers, wait_replicas: Option<u32>, fault: Fault, resize: Resize) {
     let servers = Arc::new(servers);
-    let daemon = servers
-        .daemon()
-        .set("redis", "wait-replicas", &wait_replicas.to_string())
+    let builder = match wait_replicas {
+        Some(minimum) => servers.daemon().set("redis", "wait-replicas", &minimum.to_string()),
+        None => servers.daemon(),
+    };
+    let daemon = builder
         .set("telemetry", "log-filter", "info")
         // Only these differ from the defaults, so that a resize takes seconds.
         .set("producer", "routing-cache-ttl", "4s")
@@ -59,6 +63,12 @@ async fn run(servers: Servers, wait_replicas: u32, fault: Fault, resize: Resize)
     stream.settle_at(if resize == Resize::Yes { RESIZED_SHARDS } else { SHARDS }).await;
     publisher.wait_for_every_key().await;
     let outcomes = publisher.stop().await;
+    if matches!(fault, Fault::ReplicaDies | Fault::ReplicaFreezes) {
+        assert_eq!(outcomes.failed(), 0, "{}", outcomes.summary());
+        let health = daemon.api().get("/coord/v1/monitoring/health").await.success();
+        let warning = &health["store"]["replicaWarnings"][0]["message"];
+        assert!(warning.as_str().is_some_and(|message| message.contains("have no replica")), "{health}");
+    }
 
     // The running group may have handled a message that the new master lacks.
     let body = json!({"requestedBy": "test", "startPosition": "earliest"});
@@ -82,7 +92,7 @@ const REPLICA_LAG: Duration = Duration::from_secs(2);
 
 /// Defines one test per row.
 macro_rules! cases {
-    ($($(#[$attribute:meta])* $name:ident: $servers:ident, $replicas:literal, $fault:ident, $resize:ident;)*) => {$(
+    ($($(#[$attribute:meta])* $name:ident: $servers:ident, $replicas:expr, $fault:ident, $resize:ident;)*) => {$(
         #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
         $(#[$attribute])*
         async fn $name() {
@@ -92,19 +102,36 @@ macro_rules! cases {
 }
 
 cases! {
-    sentinel_crash_during_resize: sentinel, 2, Crash, Yes;
-    #[ignore = "make failover"] sentinel_crash: sentinel, 2, Crash, No;
-    #[ignore = "make failover"] sentinel_forced: sentinel, 2, Forced, No;
-    #[ignore = "make failover"] sentinel_forced_during_resize: sentinel, 1, Forced, Yes;
-    #[ignore = "make failover"] sentinel_partition: sentinel, 2, Partition, No;
-    #[ignore = "make failover"] sentinel_partition_during_resize: sentinel, 2, Partition, Yes;
-    #[ignore = "make failover"] sentinel_crash_with_one_confirmation: sentinel, 1, Crash, Yes;
-    #[ignore = "make failover"] sentinel_runbook: sentinel, 1, Runbook, No;
-    #[ignore = "make failover"] sentinel_runbook_during_resize: sentinel, 1, Runbook, Yes;
-    #[ignore = "make failover"] cluster_crash: cluster, 1, Crash, No;
-    #[ignore = "make failover"] cluster_crash_during_resize: cluster, 1, Crash, Yes;
-    #[ignore = "make failover"] cluster_partition: cluster, 1, Partition, No;
-    #[ignore = "make failover"] cluster_partition_during_resize: cluster, 1, Partition, Yes;
-    #[ignore = "make failover"] cluster_runbook: cluster, 1, Runbook, No;
-    #[ignore = "make failover"] cluster_runbook_during_resize: cluster, 1, Runbook, Yes;
+    default_pair_forced: sentinel_pair, None, Forced, No;
+    default_one_address_promotion: one_address, None, Forced, No;
+    #[ignore = "make failover"] default_sentinel_forced: sentinel, None, Forced, No;
+    #[ignore = "make failover"] default_sentinel_forced_during_resize: sentinel, None, Forced, Yes;
+    #[ignore = "make failover"] default_sentinel_partition: sentinel, None, Partition, No;
+    #[ignore = "make failover"] default_pair_partition: sentinel_pair, None, Partition, No;
+    #[ignore = "make failover"] default_pair_crash: sentinel_pair, None, CrashAfterLinkBreak, Yes;
+    #[ignore = "make failover"] default_pair_replica_dies: sentinel_pair, None, ReplicaDies, No;
+    #[ignore = "make failover"] default_pair_replica_freezes: sentinel_pair, None, ReplicaFreezes, No;
+    #[ignore = "make failover"] default_cluster_crash: cluster, None, CrashAfterLinkBreak, No;
+    #[ignore = "make failover"] default_cluster_crash_during_resize: cluster, None, Crash, Yes;
+    #[ignore = "make failover"] default_cluster_partition: cluster, None, Partition, No;
+    #[ignore = "make failover"] default_cluster_runbook: cluster, None, Runbook, No;
+    #[ignore = "make failover"] default_cluster_replica_dies: cluster, None, ReplicaDies, No;
+    #[ignore = "make failover"] default_one_address_replicas_die: one_address, None, ReplicaDies, No;
+    #[ignore = "make failover"] default_one_address_replicas_freeze: one_address, None, ReplicaFreezes, No;
+    #[ignore = "make failover"] one_address_promotion: one_address, Some(1), Forced, No;
+    sentinel_crash_during_resize: sentinel, Some(2), Crash, Yes;
+    #[ignore = "make failover"] sentinel_crash: sentinel, Some(2), Crash, No;
+    #[ignore = "make failover"] sentinel_forced: sentinel, Some(2), Forced, No;
+    #[ignore = "make failover"] sentinel_forced_during_resize: sentinel, Some(1), Forced, Yes;
+    #[ignore = "make failover"] sentinel_partition: sentinel, Some(2), Partition, No;
+    #[ignore = "make failover"] sentinel_partition_during_resize: sentinel, Some(2), Partition, Yes;
+    #[ignore = "make failover"] sentinel_crash_with_one_confirmation: sentinel, Some(1), Crash, Yes;
+    #[ignore = "make failover"] sentinel_runbook: sentinel, Some(1), Runbook, No;
+    #[ignore = "make failover"] sentinel_runbook_during_resize: sentinel, Some(1), Runbook, Yes;
+    #[ignore = "make failover"] cluster_crash: cluster, Some(1), Crash, No;
+    #[ignore = "make failover"] cluster_crash_during_resize: cluster, Some(1), Crash, Yes;
+    #[ignore = "make failover"] cluster_partition: cluster, Some(1), Partition, No;
+    #[ignore = "make failover"] cluster_partition_during_resize: cluster, Some(1), Partition, Yes;
+    #[ignore = "make failover"] cluster_runbook: cluster, Some(1), Runbook, No;
+    #[ignore = "make failover"] cluster_runbook_during_resize: cluster, Some(1), Runbook, Yes;
 }

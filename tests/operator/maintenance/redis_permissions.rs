@@ -16,8 +16,8 @@ fn read(path: &str) -> String {
     std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(path)).unwrap()
 }
 
-/// Only needed after `NOSCRIPT`, in a cluster, or with `redis.wait-replicas`.
-const NOT_EXERCISED: [&str; 4] = ["eval", "cluster|slots", "asking", "wait"];
+/// Only needed after `NOSCRIPT`, in a cluster, or with replicas.
+const NOT_EXERCISED: [&str; 5] = ["eval", "cluster|slots", "cluster|nodes", "asking", "wait"];
 
 /// Returns the rules for `user` in the ACL file.
 fn permissions(user: &str) -> String {

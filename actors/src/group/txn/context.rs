@@ -242,7 +242,7 @@ impl<'a> Txn<'a> {
         let is_data_at_risk = match grace_cause {
             // Any failover can lose renewals. Only without replicas to wait for does that suggest that
             // acknowledged messages were lost with them.
-            GraceCause::VersionRegressed(Loss::Renewals) => self.env.settings.wait_replicas == 0,
+            GraceCause::VersionRegressed(Loss::Renewals) => !self.env.store.is_replicated(group),
             GraceCause::VersionRegressed(Loss::Changes) => true,
             _ => false,
         };

@@ -24,7 +24,10 @@ pub(super) async fn attempt(txn: &mut Txn<'_>, batch: &mut Batch<'_>) -> Option<
     }
     let base = cached.store_version.clone();
     let estimate = txn.state.clock.estimate(txn.now())?;
-    let decision = engine::decide(txn.env, txn.state, &batch.commands(), estimate).ok()?;
+    let mut decision = engine::decide(txn.env, txn.state, &batch.commands(), estimate).ok()?;
+    if super::locked::must_wait_for_replicas(txn, batch, &mut decision) {
+        return None;
+    }
     let write = decision.write.as_ref();
     if !decision.transitions.is_empty() || !write.is_none_or(Write::only_renews_leases) {
         return None;
@@ -67,7 +70,6 @@ fn is_eligible(txn: &Txn<'_>, cached: &Loaded, batch: &Batch<'_>) -> bool {
     let state = &txn.state;
     let now = txn.now();
     txn.env.store.supports_fast_path()
-        && settings.wait_replicas == 0
         && batch.unconfirmed.is_none()
         && !state.needs_recovery()
         && cached.group.metadata_correction.is_none()

@@ -67,7 +67,7 @@ fn recover_or_refill(txn: &mut Txn<'_>, lock: &GroupLock, batch: &mut Batch<'_>)
     let version = stored.store_version.clone();
     txn.on_committed(&version, lock.now);
     let mut decision = proposal.decision;
-    if settings.wait_replicas > 0 {
+    if txn.env.store.is_replicated(txn.group) {
         // The replicas' acknowledgement was lost with the reply. The next transaction waits again.
         reply::withhold_new_shards(txn, batch, &mut decision);
         return Some(Committed { decision, version: None, is_unreplicated: true });
@@ -135,8 +135,9 @@ async fn commit(
 }
 
 /// Returns whether replicas must acknowledge the metadata before the replies are sent (protocol: "Replicas").
-fn must_wait_for_replicas(txn: &Txn<'_>, batch: &Batch<'_>, decision: &mut Decision) -> bool {
-    if txn.env.settings.wait_replicas == 0 {
+pub(super) fn must_wait_for_replicas(txn: &Txn<'_>, batch: &Batch<'_>, decision: &mut Decision) -> bool {
+    // Only a confirmed commit ends the lag, also if the master has no replicas any more.
+    if txn.state.replication != Replication::Lagging && !txn.env.store.is_replicated(txn.group) {
         return false;
     }
     // An admin request that changes nothing may repeat one that the replicas have not confirmed.

@@ -38,6 +38,7 @@ use crate::transport::coordinator::CoordinatorClient;
 use crate::transport::defaults;
 use crate::transport::deployment::DeploymentCheck;
 use crate::transport::redis::{Redis, unchecked};
+use crate::transport::replicas::AnnouncedPolicy;
 use crate::transport::will::WillConnector;
 use crate::transport::will_socket::ShareSocket;
 
@@ -651,7 +652,7 @@ impl ConsumerBuilder {
             group,
             options: self.options,
             use_xackdel,
-            wait_replicas: 0.into(),
+            replicas: AnnouncedPolicy::default(),
             failure_log: FailureLog::default(),
             has_warned_of_key_field: false.into(),
             warn_of_other_reader_at: Duration::ZERO.into(),

@@ -1,13 +1,15 @@
 //! The settings and connections that every task of a consumer needs.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use ::redis::{Cmd, Value};
 use parking_lot::Mutex;
 use rsc_protocol::GroupKey;
-use rsc_redis::{CommandError, ConnectionRole, RedisClientError, ReplicaWait, Replicated, ReplicationError};
+use rsc_redis::{
+    CommandError, ConnectionRole, RedisClientError, ReplicaPolicy, ReplicaWait, Replicated, ReplicationError,
+};
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 
@@ -23,6 +25,7 @@ use crate::clock::Clock;
 use crate::transport::deployment::DeploymentCheck;
 use crate::transport::permissions::Denial;
 use crate::transport::redis::Redis;
+use crate::transport::replicas::AnnouncedPolicy;
 
 /// A command that returns messages gets this many command timeouts in addition to its own.
 const EXTRA_BULK_TIMEOUTS: u32 = 3;
@@ -42,8 +45,8 @@ pub(crate) struct Context {
     pub(crate) lease: Arc<MemberLease>,
     /// Whether to acknowledge with `XACKDEL` rather than `XACK`.
     pub(crate) use_xackdel: AtomicBool,
-    /// The coordinator's `redis.wait-replicas`. It is known before any shard is assigned.
-    pub(crate) wait_replicas: AtomicU32,
+    /// Which replicas must confirm its writes. That is known before any shard is assigned.
+    pub(crate) replicas: AnnouncedPolicy,
     pub(crate) failure_log: FailureLog,
     /// Limits the warning about a message without the `key_field` to one.
     pub(crate) has_warned_of_key_field: AtomicBool,
@@ -66,11 +69,7 @@ impl Context {
         )
     }
 
-    pub(crate) fn wait_replicas(&self) -> u32 {
-        self.wait_replicas.load(Ordering::Relaxed)
-    }
-
-    /// Pipelines commands on a shard, and waits for this many `replicas` to have them (ADR 0018). Nothing
+    /// Pipelines commands on a shard, and waits for the replicas of `policy` to have them (ADR 0018). Nothing
     /// is sent once `send_within` returns zero.
     ///
     /// Commands that return messages use [`ConnectionRole::Bulk`], where they cannot delay
@@ -80,13 +79,13 @@ impl Context {
         role: ConnectionRole,
         key: &str,
         commands: &[Cmd],
-        replicas: u32,
+        policy: &ReplicaPolicy,
         send_within: &(dyn Fn() -> Duration + Send + Sync),
     ) -> Replicated {
         let extra_timeouts = if role == ConnectionRole::Default { 0 } else { EXTRA_BULK_TIMEOUTS };
         let extra_time = self.options.core.command_timeout * extra_timeouts;
         // Sending a write again would only restart the wait for a slow replica.
-        let wait = ReplicaWait { replicas, timeout: self.lease.duration() };
+        let wait = ReplicaWait { policy, timeout: self.lease.duration() };
         let result = self.redis.send_replicated(role, key, commands, wait, send_within, extra_time).await;
         let is_denied = |reply: &Result<Value, CommandError>| matches!(reply, Err(CommandError::Rejected(error)) if error.is_command_unavailable());
         let lacks_wait = matches!(result.unconfirmed, Some(ReplicationError::WaitUnavailable(_)));

@@ -68,7 +68,7 @@ async fn missing_on_shard(context: &Context, shard: u32) -> Result<Vec<Missing>,
     let mailbox = mailbox_key(group.stream_prefix(), shard, group.consumer_group());
     let check = Check::new(&key, &commands).and(&fence, &HASH_COMMANDS).and(&mailbox, &HASH_COMMANDS);
     let mut missing = check.run(redis).await?;
-    if context.wait_replicas() > 0 {
+    if context.replicas.minimum() > 0 {
         missing.extend(check_wait(redis, &key).await?);
     }
     if options.ack_mode == AckMode::Auto {

@@ -174,10 +174,8 @@ impl<'a> CircuitBreakers<'a> {
         let invalid_id = "";
         let mut command = ::redis::cmd("XADD");
         command.arg(key).arg(invalid_id).arg("field").arg("value");
-        let wait = ReplicaWait {
-            replicas: self.shared.replication.required(),
-            timeout: self.shared.publish_timeout,
-        };
+        let policy = self.shared.replication.policy.get();
+        let wait = ReplicaWait { policy: &policy, timeout: self.shared.publish_timeout };
         let timeout = self.redis.command_timeout();
         // On the default connection, the probe would wait behind the batch that it is to judge.
         let role = ConnectionRole::Bulk;

@@ -20,7 +20,7 @@ const SHARD_COMMANDS: [Command; 2] = [Command::XADD, TYPE];
 const FENCE_COMMANDS: [Command; 3] = [TYPE, Command::new("hmget", &[KEY, ""]), Command::HSET];
 /// `SET` has an invalid option.
 const RECEIPT_COMMANDS: [Command; 2] = [Command::new("get", &[KEY]), Command::new("set", &[KEY, "", ""])];
-/// Required only with `redis.wait-replicas`. The time is invalid.
+/// Required only with a minimum of replicas. The time is invalid.
 const PEXPIRE: Command = Command::new("pexpire", &[KEY, ""]);
 
 /// The result of the last permission check.
@@ -64,7 +64,9 @@ impl Permissions {
     ) -> Result<Option<Denial>, CommandError> {
         let state = self.state.lock().clone();
         match state {
-            State::Granted { includes_wait } if includes_wait || self.replication.required() == 0 => Ok(None),
+            State::Granted { includes_wait } if includes_wait || self.replication.policy.minimum() == 0 => {
+                Ok(None)
+            }
             State::Granted { .. } | State::Unchecked => self.check(redis, shard).await,
             State::Denied(denial) => self.check(redis, denial.shard).await,
         }
@@ -79,7 +81,7 @@ impl Permissions {
         let key = shard_key(stream, shard);
         let fence = fence_key(stream, shard);
         let receipt = receipt_key(stream, shard, 0);
-        let includes_wait = self.replication.required() > 0;
+        let includes_wait = self.replication.policy.minimum() > 0;
         let mut receipt_commands = RECEIPT_COMMANDS.to_vec();
         receipt_commands.extend(includes_wait.then_some(PEXPIRE));
         let check =

@@ -3,16 +3,17 @@
 //! [`WAIT`](https://redis.io/docs/latest/commands/wait/) counts the replicas that have a batch.
 //! It undoes nothing if they are too few, and a failover can still promote a replica without it.
 
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use rsc_redis::{RedisClientError, ReplicationError};
 
-/// The required number of replicas, and the latest write that they did not confirm.
+use crate::transport::replicas::AnnouncedPolicy;
+
+/// The required replicas, and the latest write that they did not confirm.
 #[derive(Default)]
 pub(super) struct Replication {
-    required: AtomicU32,
+    pub(super) policy: AnnouncedPolicy,
     unconfirmed: Mutex<Option<Unconfirmed>>,
 }
 
@@ -24,15 +25,6 @@ struct Unconfirmed {
 }
 
 impl Replication {
-    /// Returns `waitReplicas` of the latest routing.
-    pub(super) fn required(&self) -> u32 {
-        self.required.load(Ordering::Relaxed)
-    }
-
-    pub(super) fn set_required(&self, replicas: u32) {
-        self.required.store(replicas, Ordering::Relaxed);
-    }
-
     pub(super) fn confirmed(&self, shard: u32) {
         self.unconfirmed.lock().take_if(|unconfirmed| unconfirmed.shard == shard);
     }

@@ -7,6 +7,7 @@ pub(crate) mod defaults;
 pub(crate) mod deployment;
 pub(crate) mod permissions;
 pub(crate) mod redis;
+pub(crate) mod replicas;
 mod tokens;
 pub(crate) mod will;
 pub(crate) mod will_socket;

@@ -138,7 +138,7 @@ impl Redis {
         role: ConnectionRole,
         key: &str,
         commands: &[Cmd],
-        wait: ReplicaWait,
+        wait: ReplicaWait<'_>,
         send_within: &(dyn Fn() -> Duration + Send + Sync),
         extra_time: Duration,
     ) -> Replicated {
@@ -166,7 +166,7 @@ impl Redis {
         role: ConnectionRole,
         key: &str,
         commands: &[Cmd],
-        wait: ReplicaWait,
+        wait: ReplicaWait<'_>,
         timeout: Duration,
     ) -> Replicated {
         self.client.send_replicated(role, key, commands, wait, (Instant::now() + timeout).into()).await

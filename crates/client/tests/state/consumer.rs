@@ -98,6 +98,7 @@ impl Response<'_> {
             key_watermark: None,
             watermark: None,
             wait_replicas: 0,
+            replicated_masters: Vec::new(),
             deployment: None,
             reason: "because".to_owned(),
         })

@@ -15,6 +15,7 @@ use rsc_actors::storage::catalog::Catalog;
 use rsc_actors::storage::trackers::write_errors::Scope;
 use rsc_protocol::GroupKey;
 use rsc_protocol::instance::{ReplicaShortfall, StoreType};
+use rsc_protocol::replicas::ReplicaWarning;
 use rsc_store::StoreError;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
@@ -114,8 +115,7 @@ impl Health {
         error.map(|error| error.to_string())
     }
 
-    /// Returns the number of groups whose last commit reached fewer than `redis.wait-replicas`
-    /// replicas.
+    /// Returns the number of groups whose last commit reached too few replicas.
     #[must_use]
     pub fn unreplicated_groups(&self) -> usize {
         self.storage.trackers.replication.count(self.storage.settings.lease())
@@ -131,6 +131,12 @@ impl Health {
             ReplicaShortfall { node, required, configured, confirmed, slow_replicas }
         };
         missing.into_iter().map(describe).collect()
+    }
+
+    /// Returns the masters whose writes go on without replicas that they have or have had.
+    #[must_use]
+    pub fn replica_warnings(&self) -> Vec<ReplicaWarning> {
+        self.storage.store.message_store().map(|messages| messages.replica_warnings()).unwrap_or_default()
     }
 
     async fn cached_ping(&self) -> Result<(), StoreError> {

@@ -69,7 +69,8 @@ impl Routing {
         read: impl Fn() -> F,
     ) -> Result<ProducerRouting> {
         let routing = read().await?;
-        if routing.fenced || self.storage.settings.wait_replicas == 0 {
+        let has_replicas = routing.wait_replicas > 0 || !routing.replicated_masters.is_empty();
+        if routing.fenced || !has_replicas {
             return Ok(routing);
         }
         Box::pin(confirmed(read())).await
@@ -144,7 +145,13 @@ impl Routing {
                 Some(routing) => {
                     let wait_replicas = self.storage.settings.wait_replicas;
                     let deployment = self.storage.settings.deployment.clone();
-                    return Ok(Some(ProducerRouting { wait_replicas, deployment, ..routing }));
+                    let replicated_masters = self.storage.store.replicated_masters();
+                    return Ok(Some(ProducerRouting {
+                        wait_replicas,
+                        replicated_masters,
+                        deployment,
+                        ..routing
+                    }));
                 }
                 None if groups.is_empty() => return problem.map_or(Ok(None), Err),
                 None => {

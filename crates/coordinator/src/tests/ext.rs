@@ -52,7 +52,7 @@ pub(crate) trait RedisServerExt {
     fn replicated_store(&self) -> Arc<RedisStore> {
         // A replica on a busy machine gets a quarter of this.
         let command_timeout = Duration::from_secs(4);
-        let settings = RedisSettings { wait_replicas: 1, command_timeout, ..self.store_settings() };
+        let settings = RedisSettings { wait_replicas: Some(1), command_timeout, ..self.store_settings() };
         Arc::new(RedisStore::new(&settings).unwrap())
     }
 

@@ -15,6 +15,7 @@ use rsc_protocol::key_requests::KeyRequest;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::ordering::ShardLayout;
 use rsc_protocol::pending::ShardReport;
+use rsc_protocol::replicas::{ReplicaWarning, ReplicatedMaster};
 use rsc_protocol::retained::{ExpiredRecord, RetainedKeys};
 use rsc_protocol::{GroupKey, Timestamp};
 use rsc_store::{
@@ -213,6 +214,14 @@ impl MetadataStore for FaultyStore {
         }
     }
 
+    fn is_replicated(&self, group: &GroupKey) -> bool {
+        self.inner.is_replicated(group)
+    }
+
+    fn replicated_masters(&self) -> Vec<ReplicatedMaster> {
+        self.inner.replicated_masters()
+    }
+
     async fn commit_replicated(
         &self,
         group: &GroupKey,
@@ -335,6 +344,10 @@ impl MessageStore for FaultyStore {
 impl RedisNodes for FaultyStore {
     async fn memory_by_node(&self) -> Result<BTreeMap<String, NodeMemory>, StoreError> {
         self.intercept("memory_by_node", self.inner_messages().memory_by_node()).await
+    }
+
+    fn replica_warnings(&self) -> Vec<ReplicaWarning> {
+        self.inner_messages().replica_warnings()
     }
 
     async fn missing_replicas(&self) -> BTreeMap<String, Option<ReplicaShortfall>> {

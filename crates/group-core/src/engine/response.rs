@@ -154,6 +154,7 @@ pub fn response_without_group(
         key_watermark_hash: None,
         key_watermark: None,
         wait_replicas: 0,
+        replicated_masters: Vec::new(),
         deployment: None,
         reason: reason.to_owned(),
     };

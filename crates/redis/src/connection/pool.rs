@@ -6,12 +6,15 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use redis::Cmd;
+use rsc_protocol::replicas::{ReplicaWarning, ReplicatedMaster};
 use tokio::time::Instant;
 
-use super::dial::Dialer;
+use super::dial::{Dialer, ServerKind};
 use super::reconnect::{Connection, Deadlines, Target};
-use super::replication::{NodeReplies, ReplicaWait, Rounds};
+use super::replica_policy::{ReplicaPolicy, ReplicaWait};
+use super::replication::{NodeReplies, Rounds};
 use super::runtime::{self, LocalRuntime};
+use super::witness::Witness;
 
 /// Selects which of a server's connections carries a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,11 +48,19 @@ impl Node {
     /// Creates a pool whose connections open on first use.
     pub fn new(dialer: &Arc<Dialer>, target: &Target, connections: usize) -> Self {
         let connection = || Arc::new(Connection::new(Arc::clone(dialer), target.clone()));
+        let bulk = connection();
+        let witness = match target {
+            Target::Master(sentinels) => Witness::Sentinels(Arc::clone(sentinels)),
+            Target::Server(_) if dialer.kind == ServerKind::ClusterNode => {
+                Witness::Cluster(Arc::clone(&bulk))
+            }
+            Target::Server(_) => Witness::None,
+        };
         Node {
             pool: (0..connections).map(|_| connection()).collect(),
             thread_local: Mutex::default(),
-            bulk: connection(),
-            rounds: Arc::new(Rounds::new(connection())),
+            bulk,
+            rounds: Arc::new(Rounds::new(connection(), witness)),
             blocking: Mutex::default(),
             dialer: Arc::clone(dialer),
             target: target.clone(),
@@ -78,18 +89,36 @@ impl Node {
     }
 
     /// Sends a pipeline: in a round if it waits for replicas, and otherwise on the connection for `role`.
+    ///
+    /// `owns` says whether a cluster slot is this server's.
     pub(crate) async fn send(
         &self,
         role: ConnectionRole,
         key: &str,
         commands: &[Cmd],
-        wait: ReplicaWait,
+        wait: ReplicaWait<'_>,
+        owns: impl Fn(u16) -> bool,
         deadlines: Deadlines<'_>,
     ) -> NodeReplies {
-        if wait.replicas == 0 {
+        if !self.rounds.engage(wait.policy, owns) {
             return self.connection(role, key).pipeline(commands, deadlines).await.into();
         }
         Box::pin(self.rounds.send(commands.to_vec(), wait, deadlines)).await
+    }
+
+    /// See [`RedisClient::waits_for_replicas`](crate::RedisClient::waits_for_replicas).
+    pub(crate) fn waits_for_replicas(&self, policy: &ReplicaPolicy) -> bool {
+        self.rounds.engage(policy, |_| true)
+    }
+
+    /// Describes this master, which owns `slot`, for clients. `None` if they need not watch it.
+    pub(crate) fn announcement(&self, policy: &ReplicaPolicy, slot: u16) -> Option<ReplicatedMaster> {
+        self.rounds.engage(policy, |_| true);
+        self.rounds.watch.announcement(slot)
+    }
+
+    pub(crate) fn replica_warning(&self) -> Option<ReplicaWarning> {
+        self.rounds.watch.warning(self.target.to_string())
     }
 
     fn thread_local_connection(&self, local_runtime: LocalRuntime) -> Arc<Connection> {

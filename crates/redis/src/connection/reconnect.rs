@@ -27,6 +27,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::dial::{Dialer, Driver, Established};
 use super::socket::LastRead;
+use super::witness::Testimony;
 use crate::config::address::{Address, Endpoint};
 use crate::dns;
 use crate::error::{Cause, CommandError, ErrorDetail, Hint, RedisClientError, ServerError, SettingNames};
@@ -144,6 +145,9 @@ pub trait MasterResolver: fmt::Debug + fmt::Display + Send + Sync {
 
     /// Counts the master's replicas that are not known to be down, or fails within a limited time.
     fn running_replicas(&self) -> BoxFuture<'_, Result<usize, RedisClientError>>;
+
+    /// Says when a majority last heard from `master` and named it. Ends within a limited time.
+    fn testify<'a>(&'a self, master: &'a Endpoint) -> BoxFuture<'a, Testimony>;
 }
 
 /// The server to connect to.
@@ -258,6 +262,14 @@ impl Connection {
     /// Returns how often the connection has been opened.
     pub(crate) fn generation(&self) -> u64 {
         self.inner.lock().generation
+    }
+
+    /// Returns the endpoint and the [generation](Self::generation) of the connection, if it is open.
+    pub(super) fn peer(&self) -> Option<(Endpoint, u64)> {
+        match &self.inner.lock().state {
+            State::Connected(active) => Some((active.endpoint.clone(), active.generation)),
+            _ => None,
+        }
     }
 
     /// Opens the connection unless it is already open.

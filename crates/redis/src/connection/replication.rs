@@ -9,21 +9,23 @@
 //! Before Redis 7.2, a later `WAIT` also waits for everything that other clients have written since, so
 //! the replicas' offsets in `INFO` confirm such a write too.
 //!
-//! Behind sentinels, a write also needs every [in-sync replica](super::in_sync).
+//! A write needs every [in-sync replica](super::in_sync), and at least the minimum of its policy.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime};
 
-use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use redis::{Cmd, Value};
+use rsc_protocol::replicas::ReplicatedMaster;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
-use super::in_sync::{MasterInfo, Position};
-use super::reconnect::{Connection, Deadlines, Reply, Target};
-use super::replica_watch::ReplicaWatch;
+use super::master_info::{MasterInfo, Position};
+use super::reconnect::{Connection, Deadlines, Reply};
+use super::replica_policy::{ReplicaPolicy, ReplicaWait};
+use super::replica_watch::{Poll, Reason, ReplicaWatch};
+use super::witness::Witness;
 use crate::error::{Cause, CommandError, ErrorDetail, RedisClientError, ReplicationError};
 use crate::values::text;
 
@@ -35,24 +37,6 @@ const ROUND_WAIT: Duration = Duration::from_millis(20);
 
 /// How long a caller whose time is up waits for the last round, which tells it what was missing.
 const LAST_ROUND_GRACE: Duration = Duration::from_millis(200);
-
-/// The replicas that a write waits for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ReplicaWait {
-    /// The least number of replicas that must confirm a write. With 0, no `WAIT` is sent. Otherwise a
-    /// master behind sentinels also needs every in-sync replica (protocol: "In-sync replicas").
-    pub replicas: u32,
-    /// How long after the call they may confirm it. This can exceed the deadline for the master's reply.
-    ///
-    /// While `INFO` does not list that many responsive replicas, the master may have been replaced. The
-    /// write then gets only one `WAIT`, for a quarter of the time that the master has for its reply.
-    pub timeout: Duration,
-}
-
-impl ReplicaWait {
-    /// Waits for no replica.
-    pub const NONE: Self = ReplicaWait { replicas: 0, timeout: Duration::ZERO };
-}
 
 /// The result of [`send_replicated`](crate::RedisClient::send_replicated).
 #[derive(Debug)]
@@ -94,8 +78,7 @@ impl From<Result<Vec<Reply>, CommandError>> for NodeReplies {
 pub(crate) struct Rounds {
     pub(crate) connection: Arc<Connection>,
     queue: Mutex<Queue>,
-    /// Only for a master behind sentinels. It starts with the first round.
-    watch: Option<ReplicaWatch>,
+    pub(super) watch: ReplicaWatch,
     /// The number of responsive replicas after the last round. Before the first, enough are assumed.
     responsive_replicas: AtomicUsize,
 }
@@ -123,8 +106,8 @@ impl Drop for SenderGuard<'_> {
 struct Request {
     id: u64,
     commands: Vec<Cmd>,
-    /// See [`ReplicaWait::replicas`].
-    replicas: u32,
+    /// See [`ReplicaPolicy::minimum`].
+    minimum: u32,
     /// When the caller stops waiting for the replicas.
     confirm_by: Instant,
     /// How long the master may take to answer one round.
@@ -145,7 +128,7 @@ impl Request {
 
     /// Returns whether this many responsive replicas can still confirm the request, however slow they are.
     fn can_be_confirmed_by(&self, responsive_replicas: usize) -> bool {
-        usize::try_from(self.replicas).is_ok_and(|replicas| replicas <= responsive_replicas)
+        usize::try_from(self.minimum).is_ok_and(|minimum| minimum <= responsive_replicas)
     }
 
     /// Returns the longest `WAIT` that the request allows in a round that starts at `now`.
@@ -184,10 +167,12 @@ impl Written {
 /// The replies to a round's `WAIT` and `INFO`.
 struct Confirmations<'a> {
     generation: u64,
+    /// `None` if no replica was known before the round, so that it had no `WAIT`.
     wait_reply: Option<Reply>,
     /// `None` if `INFO` is denied, or the server is no master.
     master: Option<MasterInfo<'a>>,
     in_sync_replicas: u32,
+    is_isolated: bool,
 }
 
 impl Confirmations<'_> {
@@ -203,6 +188,7 @@ impl Confirmations<'_> {
     /// Returns the result of `WAIT`. It fails if the server has become a replica, for example.
     fn wait_count(&self) -> Option<u32> {
         match self.wait_reply {
+            None => self.master.as_ref().map(|_| 0),
             Some(Ok(Value::Int(count))) => u32::try_from(count).ok(),
             _ => None,
         }
@@ -210,12 +196,14 @@ impl Confirmations<'_> {
 
     /// Checks that enough replicas have a write that the round [covers](Self::cover).
     fn check(&self, written: &Written) -> Result<(), ReplicationError> {
+        let configured = written.request.minimum;
         if let Some(Err(error)) = &self.wait_reply
             && error.rules_out_wait()
         {
-            return Err(ReplicationError::WaitUnavailable(Box::new(error.clone())));
+            // A server without `WAIT` must stay usable, unless the operator has asked for a minimum.
+            let error = ReplicationError::WaitUnavailable(Box::new(error.clone()));
+            return if configured == 0 { Ok(()) } else { Err(error) };
         }
-        let configured = written.request.replicas;
         let required = configured.max(self.in_sync_replicas);
         let progress = self.master.as_ref().zip(written.position.as_ref());
         let by_offset = progress.map_or(0, |(master, position)| master.replicas_at(position));
@@ -231,19 +219,39 @@ impl Confirmations<'_> {
 }
 
 impl Rounds {
-    pub(crate) fn new(connection: Arc<Connection>) -> Self {
-        let watch = match connection.target() {
-            Target::Master(sentinels) => Some(ReplicaWatch::new(Arc::clone(sentinels))),
-            Target::Server(_) => None,
-        };
+    pub(super) fn new(connection: Arc<Connection>, witness: Witness) -> Self {
+        let watch = ReplicaWatch::new(witness);
         Rounds { connection, queue: Mutex::default(), watch, responsive_replicas: usize::MAX.into() }
+    }
+
+    /// Starts to watch the master if `policy` asks for that, and returns whether its writes need a round.
+    ///
+    /// `owns` says whether a cluster slot is this master's.
+    pub(super) fn engage(self: &Arc<Self>, policy: &ReplicaPolicy, owns: impl Fn(u16) -> bool) -> bool {
+        let announced: &[ReplicatedMaster] = match policy {
+            ReplicaPolicy::Never => return false,
+            ReplicaPolicy::Discovered { .. } => &[],
+            ReplicaPolicy::Announced { masters, .. } => masters,
+        };
+        if !self.watch.is_running() {
+            let reason = match (policy, announced.iter().find(|master| owns(master.slot))) {
+                (ReplicaPolicy::Discovered { .. }, _) => Reason::Discovery,
+                (_, Some(master)) => Reason::Announced(master.clone()),
+                (_, None) if policy.minimum() > 0 => Reason::Minimum,
+                (_, None) => return false,
+            };
+            if self.watch.start(reason) {
+                self.connection.runtime().spawn(Self::poll_between_rounds(Arc::downgrade(self)));
+            }
+        }
+        policy.minimum() > 0 || self.watch.holds_writes()
     }
 
     /// Sends `commands` in the next round.
     pub(crate) async fn send(
         self: &Arc<Self>,
         commands: Vec<Cmd>,
-        wait: ReplicaWait,
+        wait: ReplicaWait<'_>,
         deadlines: Deadlines<'_>,
     ) -> NodeReplies {
         let Some(send_by) = deadlines.send_deadline() else { return self.too_late() };
@@ -253,7 +261,7 @@ impl Rounds {
         let mut request = Request {
             id: 0,
             commands,
-            replicas: wait.replicas,
+            minimum: wait.policy.minimum(),
             confirm_by,
             reply_timeout: deadlines.deadline().saturating_duration_since(now),
             send_by,
@@ -326,34 +334,36 @@ impl Rounds {
     }
 
     /// Connects, and finds out which replicas a round on this connection needs.
-    async fn prepare(self: &Arc<Self>, deadline: Instant) -> Result<(), RedisClientError> {
+    async fn prepare(&self, deadline: Instant) -> Result<(), RedisClientError> {
         self.connection.connect(deadline).await?;
-        let Some(watch) = &self.watch else { return Ok(()) };
-        if !watch.is_started() {
-            watch.start().await;
-            self.connection.runtime().spawn(Self::refresh_between_rounds(Arc::downgrade(self)));
-        }
-        if watch.is_outdated(&self.connection) {
-            watch.refresh(&self.connection).await;
+        if self.watch.is_outdated(&self.connection) {
+            self.watch.refresh(&self.connection).await;
         }
         Ok(())
     }
 
-    /// Lets an idle client notice a replica that joins or disappears. Runs until `rounds` is dropped.
-    // Boxed, because this future and that of `send_rounds` would otherwise be defined by each other.
-    fn refresh_between_rounds(rounds: Weak<Self>) -> BoxFuture<'static, ()> {
-        Box::pin(async move {
-            loop {
-                tokio::time::sleep(REFRESH_INTERVAL).await;
-                let Some(rounds) = rounds.upgrade() else { return };
-                let Some(watch) = &rounds.watch else { return };
-                let has_sender = std::mem::replace(&mut rounds.queue.lock().has_sender, true);
-                if !has_sender {
-                    watch.refresh(&rounds.connection).await;
-                    rounds.send_rounds().await;
-                }
+    /// Lets an idle process notice a replica that joins or disappears, and asks the witness about a lost one.
+    async fn poll_between_rounds(rounds: Weak<Self>) {
+        while let Some(rounds) = rounds.upgrade() {
+            match rounds.watch.next_poll() {
+                Poll::Now => rounds.poll().await,
+                Poll::Later => drop(rounds),
+                Poll::Stop => return,
             }
-        })
+            tokio::time::sleep(REFRESH_INTERVAL).await;
+        }
+    }
+
+    async fn poll(self: Arc<Self>) {
+        self.watch.consult_witness(&self.connection).await;
+        let has_sender = std::mem::replace(&mut self.queue.lock().has_sender, true);
+        if !has_sender {
+            // In a task, because rounds may follow without a pause, and the witness must be asked meanwhile.
+            self.connection.runtime().clone().spawn(async move {
+                self.watch.refresh(&self.connection).await;
+                self.send_rounds().await;
+            });
+        }
     }
 
     /// Returns the latest deadline for the next round. If nothing is queued or `waiting`, the sending task
@@ -371,7 +381,7 @@ impl Rounds {
         let sent_at = Instant::now();
         let responsive_before = self.responsive_replicas.load(Ordering::Relaxed);
         let requests = || round.iter().chain(waiting.iter().map(|written| &written.request));
-        let replicas = requests().map(|request| request.replicas).fold(self.in_sync_replicas(), u32::max);
+        let replicas = requests().map(|request| request.minimum).fold(self.watch.required(), u32::max);
         let timeout = requests().map(|request| request.max_wait(responsive_before, sent_at)).min();
         let max_silence = requests().filter_map(|request| request.max_silence).min();
 
@@ -379,7 +389,8 @@ impl Rounds {
         let mut commands: Vec<Cmd> =
             round.iter_mut().flat_map(|request| request.commands.drain(..)).collect();
         let own_commands_start = commands.len();
-        commands.extend([wait_command(replicas, timeout.unwrap_or_default()), MasterInfo::command()]);
+        commands.extend((replicas > 0).then(|| wait_command(replicas, timeout.unwrap_or_default())));
+        commands.push(MasterInfo::command());
         let send_budget = || {
             let time_to_send = round.iter().map(Request::time_to_send).min();
             time_to_send.unwrap_or_else(|| deadline.saturating_duration_since(Instant::now()))
@@ -396,19 +407,23 @@ impl Rounds {
             }
         };
         let mut own_replies = replies.split_off(own_commands_start.min(replies.len())).into_iter();
+        let info_reply = own_replies.next_back();
         let wait_reply = own_replies.next();
-        let info_reply = own_replies.next();
+        if let Some(reply) = &wait_reply {
+            self.watch.observe_wait(reply.as_ref().err().filter(|error| error.rules_out_wait()));
+        }
         let info = info_reply.clone().and_then(|reply| text(reply.ok()?).ok());
         // `WAIT` counts any replica. One that is new to the set must not stand in for a missing one.
-        if let Some((watch, info_reply)) = self.watch.as_ref().zip(info_reply) {
-            watch.observe(info_reply, sent_at);
+        if let Some(info_reply) = info_reply {
+            self.watch.observe(info_reply, sent_at);
         }
         let confirmations = Confirmations {
             // Only this task reopens the connection, so it is still the one that has carried the round.
             generation: self.connection.generation(),
             wait_reply,
             master: info.as_deref().and_then(MasterInfo::parse),
-            in_sync_replicas: self.in_sync_replicas(),
+            in_sync_replicas: self.watch.required(),
+            is_isolated: self.watch.is_isolated(),
         };
         let responsive = confirmations.master.as_ref().map_or(0, MasterInfo::responsive_replicas);
         self.responsive_replicas.store(responsive, Ordering::Relaxed);
@@ -423,10 +438,6 @@ impl Rounds {
         }));
         // A write that has had only a short `WAIT` when the replicas stop responding still gets the long one.
         settle(waiting, &confirmations, responsive.max(responsive_before))
-    }
-
-    fn in_sync_replicas(&self) -> u32 {
-        self.watch.as_ref().map_or(0, ReplicaWatch::required)
     }
 }
 
@@ -459,9 +470,10 @@ fn settle(
         written.unconfirmed = confirmations.check(&written).err();
         let request = &written.request;
         let has_time = now < request.confirm_by && !request.reply.is_closed();
-        let has_replicas =
-            confirmations.wait_count().is_some() && request.can_be_confirmed_by(responsive_replicas);
-        if written.unconfirmed.is_some() && has_time && has_replicas {
+        // Otherwise the caller should look for the server that has replaced this one.
+        let is_master = confirmations.wait_count().is_some() && !confirmations.is_isolated;
+        let has_replicas = request.can_be_confirmed_by(responsive_replicas);
+        if written.unconfirmed.is_some() && has_time && is_master && has_replicas {
             written.position =
                 written.position.or_else(|| confirmations.master.as_ref().map(MasterInfo::position));
             waiting.push(written);

@@ -86,7 +86,7 @@ pub enum ReplicationError {
     Shortfall {
         /// The number of replicas that had to confirm.
         required: u32,
-        /// The value of `redis.wait-replicas`. Behind sentinels, more replicas can be required.
+        /// The value of `redis.wait-replicas`, or 0 if it is unset. More replicas can be in sync.
         configured: u32,
         /// The number of replicas that did confirm.
         confirmed: u32,

@@ -65,6 +65,8 @@ impl Drop for RefreshGuard {
 #[derive(Debug, Default)]
 struct RoutingTable {
     slot_map: SlotMap,
+    /// See [`SlotMap::one_slot_per_master`].
+    master_slots: Vec<(u16, Address)>,
     /// Overrides learned from `MOVED` replies since the last refresh.
     moved: HashMap<u16, Address>,
     nodes: HashMap<Address, Arc<Node>>,
@@ -307,6 +309,12 @@ impl Cluster {
         Some(self.node(&owner))
     }
 
+    /// Returns each master in the cached slot map with one of its slots.
+    pub(crate) fn cached_masters(&self) -> Vec<(u16, Arc<Node>)> {
+        let master_slots = self.table.read().master_slots.clone();
+        master_slots.iter().map(|(slot, address)| (*slot, self.node(address))).collect()
+    }
+
     /// Returns every node that may have open connections.
     pub(crate) fn cached_nodes(&self) -> Vec<Arc<Node>> {
         self.table.read().nodes.values().cloned().collect()
@@ -458,6 +466,7 @@ impl Cluster {
         let current: BTreeSet<&Address> =
             slot_map.ranges().iter().flat_map(|range| range.replicas.iter().chain([&range.master])).collect();
         table.nodes.retain(|address, _| current.contains(address));
+        table.master_slots = slot_map.one_slot_per_master();
         table.slot_map = slot_map;
         table.moved.clear();
         table.generation += 1;

@@ -21,9 +21,10 @@ use tokio::time::Instant;
 use super::votes::Votes;
 use crate::config::address::{Address, Endpoint, NodeMappings};
 use crate::connection::dial::Dialer;
-use crate::connection::in_sync::MasterInfo;
+use crate::connection::master_info::MasterInfo;
 use crate::connection::pool::Node;
 use crate::connection::reconnect::{Connection, MasterResolver, Target};
+use crate::connection::witness::Testimony;
 use crate::error::{Cause, CommandError, ErrorDetail, Hint, RedisClientError, Setting};
 use crate::values::{text, unexpected};
 
@@ -67,6 +68,25 @@ enum Vote {
     Failed(RedisClientError),
 }
 
+/// One sentinel's reply to `SENTINEL MASTER`.
+struct MasterView {
+    address: Address,
+    /// How long ago the master last answered this sentinel's `PING`.
+    silence: Duration,
+    is_failing_over: bool,
+}
+
+impl MasterView {
+    fn parse(reply: Value) -> Option<Self> {
+        let fields: HashMap<String, String> = redis::from_redis_value(reply).ok()?;
+        Some(MasterView {
+            address: Address::new(fields.get("ip")?, fields.get("port")?.parse().ok()?),
+            silence: Duration::from_millis(fields.get("last-ok-ping-reply")?.parse().ok()?),
+            is_failing_over: fields.get("flags")?.split(',').any(|flag| flag == "failover_in_progress"),
+        })
+    }
+}
+
 impl fmt::Debug for Sentinels {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.debug_struct("Sentinels").field("master", &self.master).finish_non_exhaustive()
@@ -90,6 +110,10 @@ impl MasterResolver for Sentinels {
 
     fn running_replicas(&self) -> BoxFuture<'_, Result<usize, RedisClientError>> {
         Box::pin(self.count_running_replicas())
+    }
+
+    fn testify<'a>(&'a self, master: &'a Endpoint) -> BoxFuture<'a, Testimony> {
+        Box::pin(self.ask_about(master))
     }
 }
 
@@ -213,6 +237,29 @@ impl Sentinels {
             }
         }
         counts.into_iter().max().ok_or(last_error)
+    }
+
+    /// Asks all sentinels when they last heard from `master`. Those that name another one do not count.
+    async fn ask_about(&self, master: &Endpoint) -> Testimony {
+        let asked_at = Instant::now();
+        let mut silences = Vec::new();
+        let mut denials = 0;
+        for (_, reply) in self.query_all("MASTER").await {
+            denials += usize::from(reply.as_ref().is_err_and(RedisClientError::is_command_unavailable));
+            let Some(view) = reply.ok().and_then(MasterView::parse) else { continue };
+            if Endpoint::Tcp(self.map_address(view.address)) != *master {
+                continue;
+            }
+            // Only the leader of a failover knows of it before a replica has been promoted.
+            if view.is_failing_over {
+                return Testimony::Unheard;
+            }
+            silences.push(view.silence);
+        }
+        match Testimony::of_majority(silences, self.connections.len(), asked_at) {
+            Testimony::Unheard if denials > 0 => Testimony::Unavailable,
+            testimony => testimony,
+        }
     }
 
     /// Returns whether the server at `master` proves that every known replica still follows it.

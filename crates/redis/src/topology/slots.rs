@@ -1,5 +1,7 @@
 //! The cluster slot map and parsers for the `CLUSTER` commands.
 
+use std::collections::BTreeMap;
+
 use redis::Value;
 use rsc_protocol::hash::CLUSTER_SLOTS;
 
@@ -51,6 +53,23 @@ impl SlotMap {
     pub(crate) fn owner(&self, slot: u16) -> Option<&Address> {
         let at = self.0.partition_point(|range| range.last < slot);
         self.0.get(at).filter(|range| range.first <= slot).map(|range| &range.master)
+    }
+
+    /// Returns a slot that identifies each master, in ascending order.
+    ///
+    /// It is the middle of the master's longest range, because resharding moves the slots at the ends first.
+    pub(crate) fn one_slot_per_master(&self) -> Vec<(u16, Address)> {
+        let mut longest = BTreeMap::<&Address, &SlotRange>::new();
+        for range in &self.0 {
+            let known = longest.entry(&range.master).or_insert(range);
+            if range.last - range.first > known.last - known.first {
+                *known = range;
+            }
+        }
+        let middle = |range: &SlotRange| (range.first.midpoint(range.last), range.master.clone());
+        let mut slots: Vec<_> = longest.into_values().map(middle).collect();
+        slots.sort();
+        slots
     }
 
     pub(crate) fn ranges(&self) -> &[SlotRange] {

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use async_trait::async_trait;
+use rsc_protocol::replicas::ReplicaWarning;
 
 use crate::api::types::{ReplicaShortfall, StoreError};
 
@@ -17,8 +18,11 @@ pub trait RedisNodes: Send + Sync + 'static {
 
     /// Returns, by master, the shortfall of a write, or `None` if the replicas have confirmed it.
     ///
-    /// Leaves out the masters that accept no write. Empty without `redis.wait-replicas`.
+    /// Leaves out the masters that accept no write. Empty if `redis.wait-replicas` is 0.
     async fn missing_replicas(&self) -> BTreeMap<String, Option<ReplicaShortfall>>;
+
+    /// Returns the masters whose writes do not wait for the replicas that they have or have had.
+    fn replica_warnings(&self) -> Vec<ReplicaWarning>;
 
     /// Returns Redis's estimate of the memory that `key` takes, in bytes, or 0 if it does not exist.
     ///

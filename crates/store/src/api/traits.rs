@@ -12,6 +12,7 @@ use async_trait::async_trait;
 use rsc_group_core::{RoutingState, ShardSet, StoreVersion, Tombstone, Write};
 use rsc_protocol::instance::StoreType;
 use rsc_protocol::monitoring::EntryId;
+use rsc_protocol::replicas::ReplicatedMaster;
 use rsc_protocol::{GroupKey, Timestamp};
 
 use crate::api::cursors::Cursors;
@@ -103,7 +104,13 @@ pub trait MetadataStore: Send + Sync + 'static {
     /// Returns `false` if [`Self::try_renew_leases`] always declines.
     fn supports_fast_path(&self) -> bool;
 
-    /// Like [`Self::commit`], but also waits for the configured number of replicas, at most for `max_wait`.
+    /// Returns whether replicas may have to confirm the changes of `group`.
+    fn is_replicated(&self, group: &GroupKey) -> bool;
+
+    /// Returns the masters whose replicas the clients must wait for (protocol: "Replicas").
+    fn replicated_masters(&self) -> Vec<ReplicatedMaster>;
+
+    /// Like [`Self::commit`], but also waits for the replicas, at most for `max_wait`.
     ///
     /// A shortfall is reported but does not undo the write.
     async fn commit_replicated(

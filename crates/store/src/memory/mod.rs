@@ -18,6 +18,7 @@ use parking_lot::{Mutex, MutexGuard};
 use rsc_group_core::{RawFields, RoutingState, StoreVersion, Tombstone, Write, WriteKind, changes_since};
 use rsc_protocol::instance::StoreType;
 use rsc_protocol::keys::Keys;
+use rsc_protocol::replicas::ReplicatedMaster;
 use rsc_protocol::{GroupKey, Timestamp};
 
 use self::clock::Clock;
@@ -378,6 +379,14 @@ impl MetadataStore for MemoryStore {
     /// There is no round trip to save.
     fn supports_fast_path(&self) -> bool {
         false
+    }
+
+    fn is_replicated(&self, _: &GroupKey) -> bool {
+        false
+    }
+
+    fn replicated_masters(&self) -> Vec<ReplicatedMaster> {
+        Vec::new()
     }
 
     /// The configuration requires no replicas of a memory store, so none can be missing.

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use rsc_group_core::{ROUTING_FIELDS, RoutingState, StoreVersion, Tombstone, Write, WriteKind, load_routing};
+use rsc_protocol::replicas::ReplicatedMaster;
 use rsc_protocol::{GroupKey, Timestamp};
 use rsc_redis::CommandError;
 use tokio::time::Instant;
@@ -139,6 +140,15 @@ impl MetadataStore for RedisStore {
         outcome
     }
 
+    fn is_replicated(&self, group: &GroupKey) -> bool {
+        let policy = &self.replication.policy;
+        policy.minimum() > 0 || self.client.is_replicated(&self.keys.metadata(group), policy)
+    }
+
+    fn replicated_masters(&self) -> Vec<ReplicatedMaster> {
+        self.client.replicated_masters(&self.replication.policy)
+    }
+
     /// Pipelines the commit with `WAIT`.
     async fn commit_replicated(
         &self,
@@ -148,10 +158,6 @@ impl MetadataStore for RedisStore {
         write: &Write,
         max_wait: Duration,
     ) -> (WriteOutcome, Option<ReplicaShortfall>) {
-        let required = self.replication.required();
-        if required == 0 {
-            return (self.commit(group, token, expected, write).await, None);
-        }
         let call = CommitCall::new(self, group, token, expected, write);
         let started = Instant::now();
         let deadline = started + self.command_timeout;
@@ -169,7 +175,7 @@ impl MetadataStore for RedisStore {
             Ok((value, shortfall)) => (Ok(value), shortfall),
             Err(error) => {
                 let error = self.diagnose(error, &call.keys()).await;
-                (Err(error), Some(ReplicaShortfall::unknown(required)))
+                (Err(error), Some(ReplicaShortfall::unknown(self.replication.policy.minimum().max(1))))
             }
         };
         let outcome = self.write_outcome(reply, &call.keys[1], call.version);

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use async_trait::async_trait;
 use futures_util::future::join_all;
+use rsc_protocol::replicas::ReplicaWarning;
 
 use super::RedisStore;
 use super::reply::{number, optional, text, unexpected};
@@ -35,6 +36,10 @@ impl RedisNodes for RedisStore {
 
     async fn missing_replicas(&self) -> BTreeMap<String, Option<ReplicaShortfall>> {
         self.probe_replicas().await
+    }
+
+    fn replica_warnings(&self) -> Vec<ReplicaWarning> {
+        self.client.replica_warnings()
     }
 
     async fn key_memory(&self, key: &str) -> Result<u64, StoreError> {

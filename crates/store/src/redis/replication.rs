@@ -1,4 +1,4 @@
-//! Waits until `redis.wait-replicas` replicas have what a command wrote or read (protocol: "Replicas").
+//! Waits until the replicas have what a command wrote or read (protocol: "Replicas").
 //!
 //! Reads need this too. An operation that is repeated after a shortfall finds its work done and writes
 //! nothing, and a drain or a watermark rests on the acknowledgements of other clients. `WAIT` covers only
@@ -12,7 +12,8 @@ use futures_util::future::join_all;
 use redis::{Cmd, Value};
 use rsc_protocol::keys::Keys;
 use rsc_redis::{
-    CommandError, ConnectionRole, ErrorDetail, RedisClient, ReplicaWait, Replicated, ReplicationError, Reply,
+    CommandError, ConnectionRole, ErrorDetail, RedisClient, ReplicaPolicy, ReplicaWait, Replicated,
+    ReplicationError, Reply,
 };
 use tokio::time::Instant;
 
@@ -24,6 +25,8 @@ use crate::api::types::ReplicaShortfall;
 const LAGGING_WAIT_TIMEOUT: Duration = Duration::from_millis(20);
 /// How long the replicas are known to lag. After that, commits find out whether they are merely slow.
 const LAGGING_FOR: Duration = Duration::from_secs(3);
+/// A replica that is up to 2 s behind stays in sync. With a shorter wait, it would never confirm a grant.
+const MIN_WAIT_TIMEOUT: Duration = Duration::from_millis(2_500);
 /// Health requests wait for a probe.
 const MAX_PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -36,7 +39,7 @@ tokio::task_local! {
 ///
 /// A shortfall is a lost reply: [`StoreError::Unavailable`](crate::StoreError::Unavailable), or
 /// [`WriteOutcome::Unknown`](crate::WriteOutcome::Unknown). This does not apply to tasks that `work`
-/// spawns, to the stream mutex, or to monitoring reads. It costs nothing without `redis.wait-replicas`.
+/// spawns, to the stream mutex, or to monitoring reads. It costs nothing on a master without replicas.
 pub fn confirmed<F: Future>(work: F) -> impl Future<Output = F::Output> {
     IS_CONFIRMED.scope(true, work)
 }
@@ -49,25 +52,24 @@ pub(super) fn unconfirmed<F: Future>(work: F) -> impl Future<Output = F::Output>
 /// Sends commands, and follows them with `WAIT` where that is required.
 #[derive(Debug)]
 pub(super) struct Replication {
-    wait: ReplicaWait,
+    pub(super) policy: ReplicaPolicy,
+    wait_timeout: Duration,
     keys: Keys,
 }
 
 impl Replication {
     pub(super) fn new(settings: &RedisSettings) -> Self {
-        // The rest of the command timeout is for the master's own reply.
-        let wait =
-            ReplicaWait { replicas: settings.wait_replicas, timeout: settings.command_timeout * 2 / 3 };
-        Replication { wait, keys: settings.keys.clone() }
+        Replication {
+            policy: ReplicaPolicy::configured(settings.wait_replicas),
+            // The rest of a long command timeout is for the master's own reply.
+            wait_timeout: MIN_WAIT_TIMEOUT.max(settings.command_timeout * 2 / 3),
+            keys: settings.keys.clone(),
+        }
     }
 
-    /// Returns `redis.wait-replicas`.
-    pub(super) fn required(&self) -> u32 {
-        self.wait.replicas
-    }
-
-    fn must_confirm(&self) -> bool {
-        self.required() > 0 && IS_CONFIRMED.try_with(|is_confirmed| *is_confirmed).unwrap_or(false)
+    fn must_confirm(&self, client: &RedisClient, key: &str) -> bool {
+        IS_CONFIRMED.try_with(|is_confirmed| *is_confirmed).unwrap_or(false)
+            && client.waits_for_replicas(key, &self.policy)
     }
 
     /// Like [`RedisClient::command`], but obeys [`confirmed`].
@@ -79,7 +81,7 @@ impl Replication {
         command: &Cmd,
         deadline: Instant,
     ) -> Result<Value, CommandError> {
-        if !self.must_confirm() {
+        if !self.must_confirm(client, key) {
             return client.command(role, key, command, deadline).await;
         }
         let reply = Box::pin(self.send_one_confirmed(client, key, command, deadline)).await?;
@@ -94,7 +96,7 @@ impl Replication {
         commands: &[Cmd],
         deadline: Instant,
     ) -> Result<Vec<Reply>, CommandError> {
-        if !self.must_confirm() {
+        if !self.must_confirm(client, key) {
             return client.pipeline(ConnectionRole::Default, key, commands, deadline).await;
         }
         Box::pin(self.send_confirmed(client, key, commands, deadline)).await
@@ -107,7 +109,7 @@ impl Replication {
         commands: &[(String, Cmd)],
         deadline: Instant,
     ) -> Result<Vec<Reply>, CommandError> {
-        if !self.must_confirm() {
+        if !commands.iter().any(|(key, _)| self.must_confirm(client, key)) {
             return client.multi_key_pipeline(ConnectionRole::Default, commands, deadline).await;
         }
         // The commands for one server share a round, and so one `WAIT`.
@@ -185,11 +187,11 @@ impl Replication {
         limit: Duration,
         deadline: Instant,
     ) -> Replicated {
-        let wait = ReplicaWait { timeout: self.wait.timeout.min(limit), ..self.wait };
+        let wait = ReplicaWait { policy: &self.policy, timeout: self.wait_timeout.min(limit) };
         let sent =
             client.send_replicated(ConnectionRole::Default, key, commands, wait, deadline.into()).await;
         // Replicas that miss a shortened wait may still be quick enough for a full one.
-        let is_conclusive = sent.unconfirmed.is_none() || wait == self.wait;
+        let is_conclusive = sent.unconfirmed.is_none() || wait.timeout > MAX_PROBE_TIMEOUT;
         if is_conclusive && sent.replies.last().is_some_and(Result::is_ok) {
             client.set_replicas_lagging(key, sent.unconfirmed.is_some());
         }
@@ -210,21 +212,36 @@ impl Replication {
             }
             ReplicationError::WaitUnavailable(error) => {
                 tracing::warn!(error = error.message, "WAIT was rejected; redis.wait-replicas requires it");
-                ReplicaShortfall::unknown(self.required())
+                ReplicaShortfall::unknown(self.policy.minimum())
             }
         }
     }
 }
 
 impl RedisStore {
+    /// Asks every master for its replicas, so that the first responses name the right masters.
+    pub(super) async fn discover_replicas(&self, deadline: Instant) {
+        let wait = ReplicaWait { policy: &self.replication.policy, timeout: Duration::ZERO };
+        if *wait.policy == ReplicaPolicy::Never {
+            return;
+        }
+        let rounds = self.probe_keys().into_iter().map(|key| async move {
+            self.client.send_replicated(ConnectionRole::Default, &key, &[], wait, deadline.into()).await
+        });
+        join_all(rounds).await;
+    }
+
     /// See [`RedisNodes::missing_replicas`](crate::RedisNodes::missing_replicas).
     pub(super) async fn probe_replicas(&self) -> BTreeMap<String, Option<ReplicaShortfall>> {
         let replication = &self.replication;
-        if replication.required() == 0 {
+        if replication.policy == ReplicaPolicy::Never {
             return BTreeMap::new();
         }
         let deadline = Instant::now() + self.command_timeout;
         let probes = self.probe_keys().into_iter().map(|key| async move {
+            if !self.client.waits_for_replicas(&key, &replication.policy) {
+                return Some((self.client.owner_name(&key)?, None));
+            }
             let marker = [replication.marker(&key)];
             let sent = replication.send(&self.client, &key, &marker, MAX_PROBE_TIMEOUT, deadline).await;
             sent.replies.first()?.as_ref().ok()?;

@@ -18,8 +18,9 @@ pub struct RedisSettings {
     pub mutex_ttl: Duration,
     /// Time limit for one command, including connecting. At least 1 ms.
     pub command_timeout: Duration,
-    /// Number of replicas that a replicated commit waits for.
-    pub wait_replicas: u32,
+    /// `redis.wait-replicas`: `None` waits for the in-sync replicas, and a number for at least that many.
+    /// With 0, no write waits.
+    pub wait_replicas: Option<u32>,
     /// Whether the audit trail is stored in Redis.
     pub audit_enabled: bool,
     /// Larger group metadata is reported as unreadable instead of being loaded.
@@ -49,7 +50,7 @@ impl RedisSettings {
             keys: Keys::default(),
             mutex_ttl: Duration::from_secs(5),
             command_timeout: Duration::from_secs(2),
-            wait_replicas: 0,
+            wait_replicas: None,
             audit_enabled: false,
             max_metadata_bytes: Self::metadata_limit(0, 0),
         }

@@ -62,7 +62,8 @@ async fn reports_disabled_commands_without_command_info() {
     let server = RedisServer::start_without(&["COMMAND", "XPENDING", "HSET"]);
     assert_misconfigured(&settings(server.url()), &["has no command HSET, XPENDING;"]).await;
     let server = RedisServer::start_without(&["WAIT"]);
-    assert_misconfigured(&RedisSettings { wait_replicas: 1, ..settings(server.url()) }, &["WAIT"]).await;
+    assert_misconfigured(&RedisSettings { wait_replicas: Some(1), ..settings(server.url()) }, &["WAIT"])
+        .await;
 }
 
 #[tokio::test]

@@ -15,7 +15,7 @@ async fn reads_and_repeated_writes_wait_for_replicas() {
     let replica = RedisServer::start_with(&["--replicaof", "127.0.0.1", &server.port().to_string()]);
     server.write_replicated(&["SET", "synchronized", "1"], 1);
     let command_timeout = Duration::from_secs(4);
-    let settings = RedisSettings { wait_replicas: 1, command_timeout, ..settings(server.url()) };
+    let settings = RedisSettings { wait_replicas: Some(1), command_timeout, ..settings(server.url()) };
     let store = RedisStore::new(&settings).unwrap();
     let group = group("orders");
     let shards = ShardSet::from(0..3);

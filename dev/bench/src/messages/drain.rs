@@ -172,7 +172,7 @@ impl Drain<'_> {
 }
 
 /// Returns messages per second from the first read to the last acknowledgement, as Redis shows them.
-async fn drain_rate(server: &RedisServer, keys: &[String], messages: u64) -> Result<u64> {
+pub(super) async fn drain_rate(server: &RedisServer, keys: &[String], messages: u64) -> Result<u64> {
     let mut connection = connect(&server.url()).await?;
     let mut read_streams = redis::pipe();
     let mut read_groups = redis::pipe();

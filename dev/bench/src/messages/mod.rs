@@ -5,6 +5,7 @@
 
 pub(crate) mod drain;
 mod publishing;
+pub(crate) mod replicas;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -13,6 +13,7 @@ use async_trait::async_trait;
 use parking_lot::{Mutex, MutexGuard};
 use rsc_actors::manual::Host;
 use rsc_group_core::{Command, Context, Decision, Loaded, RoutingState, StoreVersion, Tombstone, Write};
+use rsc_protocol::replicas::ReplicatedMaster;
 use rsc_protocol::{GroupKey, Timestamp};
 use rsc_store::{
     ErrorDetail, GroupIndex, LockResult, MetadataStore, MutexToken, ReadResult, RenewOutcome,
@@ -233,6 +234,14 @@ impl MetadataStore for SimHost {
 
     fn supports_fast_path(&self) -> bool {
         true
+    }
+
+    fn is_replicated(&self, _: &GroupKey) -> bool {
+        false
+    }
+
+    fn replicated_masters(&self) -> Vec<ReplicatedMaster> {
+        Vec::new()
     }
 
     async fn commit_replicated(

@@ -127,7 +127,7 @@ async fn probe(
     key: &str,
 ) -> Result<Vec<(String, ServerError)>, StoreError> {
     let mut commands = vec![("EVALSHA", nonexistent_script(key))];
-    if redis.config.redis.wait_replicas > 0 {
+    if redis.config.redis.wait_replicas.is_some_and(|minimum| minimum > 0) {
         commands.push(("WAIT", redis::cmd("WAIT").arg(0).arg(1).to_owned()));
     }
     let mut failures = Vec::new();

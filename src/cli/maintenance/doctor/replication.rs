@@ -16,7 +16,8 @@ const MAX_LAG_SECONDS: u64 = 5;
 
 /// Compares each master's replicas with `redis.wait-replicas` and the servers' settings.
 pub(super) fn check(redis: &RedisContext, servers: &[ServerInfo], report: &mut Report) {
-    let required = u64::from(redis.config.redis.wait_replicas);
+    let setting = redis.config.redis.wait_replicas.map(u64::from);
+    let waits = setting != Some(0);
     for master in servers.iter().filter(|server| server.node.role == NodeRole::Master) {
         let info = match &master.info {
             Ok(info) => info,
@@ -26,21 +27,21 @@ pub(super) fn check(redis: &RedisContext, servers: &[ServerInfo], report: &mut R
             }
         };
         let connected = check_synchronized(master, info, report);
-        check_wait_replicas(master, connected, required, report);
+        check_wait_replicas(master, connected, setting, report);
         if connected == 0 {
             continue;
         }
         let replicas = replicas_of(info, servers);
         for server in std::iter::once(master).chain(replicas.iter().copied()) {
             check_min_replicas(server, connected, report);
-            if required > 0 && redis.config.redis.mode == RedisMode::Sentinel {
+            if setting.is_some_and(|minimum| minimum > 0) && redis.config.redis.mode == RedisMode::Sentinel {
                 check_sync_delay(server, report);
             }
         }
-        if required > 0 {
+        if waits {
             check_fsync(master, report);
         }
-        if required > 0 && required < connected {
+        if waits && setting.unwrap_or(0) < connected {
             check_priorities(master, &replicas, report);
         }
     }
@@ -69,8 +70,14 @@ fn replicas_of<'s>(master: &Info, servers: &'s [ServerInfo]) -> Vec<&'s ServerIn
     replicas.filter(|server| server.info.as_ref().is_ok_and(follows)).collect()
 }
 
-fn check_wait_replicas(master: &ServerInfo, connected: u64, required: u64, report: &mut Report) {
+fn check_wait_replicas(master: &ServerInfo, connected: u64, setting: Option<u64>, report: &mut Report) {
     let address = master.address();
+    let Some(required) = setting else {
+        if connected > 0 {
+            report.info(ID, address, format!("{connected} connected: writes wait for all that are in sync"));
+        }
+        return;
+    };
     if connected < required {
         report.error(
             ID,
@@ -93,8 +100,7 @@ fn check_wait_replicas(master: &ServerInfo, connected: u64, required: u64, repor
                     "{connected} connected, but redis.wait-replicas is 0: a failover can lose \
                      acknowledged messages"
                 ),
-                "give the master two replicas, and set redis.wait-replicas to 1; see \
-                 docs/operations/replicas.md",
+                "remove redis.wait-replicas; see docs/operations/replicas.md",
             );
         }
         _ if required == connected => "streams wait while any of these servers is away",

@@ -146,7 +146,7 @@ pub(super) async fn commands(
     if redis.config.redis.mode == RedisMode::Cluster {
         needed.extend(["CLUSTER", "ASKING"]);
     }
-    if redis.config.redis.wait_replicas > 0 {
+    if redis.config.redis.wait_replicas.is_some_and(|minimum| minimum > 0) {
         needed.push("WAIT");
     }
     for server in servers {

@@ -171,9 +171,7 @@ async fn restore(
     let backup = Backup { group, saved, fields, loaded };
     if !arguments.dry_run {
         // Without its replicas, a server fails here. Later, the group's mutex would stay locked.
-        if redis.config.redis.wait_replicas > 0
-            && let Err(error) = redis.store.read(&backup.group).await
-        {
+        if let Err(error) = redis.store.read(&backup.group).await {
             return Some(GroupResult::new(&backup.group, Outcome::Failed, error.to_string()));
         }
         return Some(write::restore_group(redis, arguments.force, &backup).await);

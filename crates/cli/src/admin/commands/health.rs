@@ -101,6 +101,8 @@ fn describe(readiness: &str, report: &Report) -> Vec<String> {
         let message = group.message.as_deref().unwrap_or_default();
         lines.push(escaped(&format!("error: {name}: UNAVAILABLE: {message}")));
     }
+    let replica_warnings = health.store.replica_warnings.iter();
+    lines.extend(replica_warnings.map(|warning| escaped(&format!("warning: {}", warning.message))));
     lines.extend(problems::describe_nodes(&health.memory_problems));
     for groups in [&health.degraded_groups, &health.group_warnings] {
         lines.extend(problems::describe_groups(&problems::without_nodes(groups.clone())));

@@ -10,7 +10,7 @@ use rsc_consumer_core::{Answer, Entry, OwnerStep, Reply, Request, RequestErrorKi
 use rsc_protocol::backoff::Backoff;
 use rsc_protocol::keys::dead_letter_key;
 use rsc_protocol::monitoring::EntryId;
-use rsc_redis::{CommandError, ConnectionRole, RedisClientError};
+use rsc_redis::{CommandError, ConnectionRole, RedisClientError, ReplicaPolicy};
 use tokio::sync::Notify;
 
 use super::arrivals::Subscription;
@@ -72,10 +72,11 @@ impl Connection for RequestConnection<'_> {
         commands: &[Cmd],
     ) -> Vec<Result<Value, CommandError>> {
         let ShardIo { context, lease, .. } = self.shard;
-        let replicas = if self.request.needs_replicas() { context.wait_replicas() } else { 0 };
+        let announced = context.replicas.get();
+        let policy = if self.request.needs_replicas() { &announced } else { &ReplicaPolicy::Never };
         // A request that needs no lease must still not wait for a connection for ever.
         let send_within = || lease.time_to_send(self.request).unwrap_or(context.options.core.command_timeout);
-        context.send(role, key, commands, replicas, &send_within).await.into_results()
+        context.send(role, key, commands, policy, &send_within).await.into_results()
     }
 }
 
@@ -155,7 +156,8 @@ impl ShardIo {
                 context.redis_activity.command_denied.notify_one();
                 Err(CommandError::NotSent(denial.to_error()))
             }
-            (Request::CheckReplicas(_), _) if context.wait_replicas() == 0 => Ok(Reply::Done),
+            // Without a minimum, a write outwaits a lost replica, and is not sent again.
+            (Request::CheckReplicas(_), _) if context.replicas.minimum() == 0 => Ok(Reply::Done),
             (Request::CheckReplicas(_), _) => {
                 let key = dead_letter_key(&context.group);
                 only_reply(connection.send(ConnectionRole::Bulk, &key, &[immediate_wait()]).await)
@@ -265,7 +267,10 @@ impl ShardIo {
         let send = async |command: Cmd| {
             let send_within = || self.lease.shard_remaining();
             only_reply(
-                context.send(ConnectionRole::Default, shard, &[command], 0, &send_within).await.replies,
+                context
+                    .send(ConnectionRole::Default, shard, &[command], &ReplicaPolicy::Never, &send_within)
+                    .await
+                    .replies,
             )
         };
         let mut list = ::redis::cmd("XINFO");

@@ -2,7 +2,6 @@
 
 use std::cmp::Reverse;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -220,7 +219,7 @@ impl<'a> HeartbeatLoop<'a> {
             self.adopt_timing(&response);
         }
         self.context.redis.set_lease(self.membership.lease);
-        self.context.wait_replicas.store(response.wait_replicas, Ordering::Relaxed);
+        self.context.replicas.update(response.wait_replicas, &response.replicated_masters);
         self.log_reason(request, &response);
         if self.logged_error.take().is_some() {
             log!(info, self.context.group, consumer = self.member.id(), "heartbeats recovered");

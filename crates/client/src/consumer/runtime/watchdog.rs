@@ -5,7 +5,6 @@
 //! work on.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -132,11 +131,11 @@ async fn watch_permissions(member: &Member) {
 /// Finds out whether `WAIT` is still needed. A member that stays out of its group sends no heartbeats.
 pub(super) async fn refresh_wait_replicas(member: &Member) {
     let context = &member.context;
-    if context.wait_replicas() > 0
+    if context.replicas.minimum() > 0
         && let Ok(RoutingResponse::Fresh { routing, .. }) =
             member.coordinator.routing(None, RECHECK_INTERVAL).await
     {
-        context.wait_replicas.store(routing.wait_replicas, Ordering::Relaxed);
+        context.replicas.update(routing.wait_replicas, &routing.replicated_masters);
     }
 }
 

@@ -11,8 +11,8 @@ use rsc_protocol::keys::{fence_key, shard_key};
 use rsc_protocol::ordering::{PublishStatus, ShardLayout};
 use rsc_protocol::shell_quote;
 use rsc_redis::{
-    CommandError, ConnectionRole, ErrorDetail, RedisClientError, ReplicaWait, Replicated, ReplicationError,
-    ServerError, SettingNames, unexpected,
+    CommandError, ConnectionRole, ErrorDetail, RedisClientError, ReplicaPolicy, ReplicaWait, Replicated,
+    ReplicationError, ServerError, SettingNames, unexpected,
 };
 use thiserror::Error;
 
@@ -35,8 +35,8 @@ pub(super) struct Request<'a> {
     valid_until: Duration,
     /// When the producer stops asking for a lost reply.
     ends_at: Duration,
-    /// The number of replicas that must confirm each call.
-    replicas: u32,
+    /// Which replicas must confirm each call.
+    replicas: Arc<ReplicaPolicy>,
     publish_ids: Vec<u64>,
     /// The messages of a call, and the position of the one that is in this batch.
     messages: Vec<(Arc<Vec<Message>>, usize)>,
@@ -141,7 +141,7 @@ impl<'a> Request<'a> {
             // The time that messages have spent in the queue does not count. Otherwise one old message
             // would let a short outage leave the outcome of the whole batch unknown.
             ends_at: shared.clock.now().saturating_add(shared.max_batch_time),
-            replicas: shared.replication.required(),
+            replicas: shared.replication.policy.get(),
             publish_ids: Vec::with_capacity(batch.publish_ids.len()),
             messages: Vec::with_capacity(batch.publish_ids.len()),
         }
@@ -164,8 +164,11 @@ impl<'a> Request<'a> {
             Ok(()) if self.messages.is_empty() && !self.target.only_raises_fence => {
                 Ending::without_outcomes(Stop::Done)
             }
-            Ok(()) if self.replicas > 0 => self.send_confirmed(&mut receipt).await,
-            Ok(()) if self.target.only_raises_fence => self.send_without_receipt().await,
+            Ok(()) if self.replicas.minimum() > 0 => self.send_confirmed(&mut receipt).await,
+            // If the fence is raised already, only a receipt gives the replicas something to confirm.
+            Ok(()) if self.target.only_raises_fence && !self.may_wait_for_replicas() => {
+                self.send_without_receipt().await
+            }
             Ok(()) => self.append(&mut receipt).await,
         };
         let stop = self.name_missing_commands(stop).await;
@@ -254,6 +257,10 @@ impl<'a> Request<'a> {
         parsed.unwrap_or_else(|error| Ending::without_outcomes(self.target.classify(error)))
     }
 
+    fn may_wait_for_replicas(&self) -> bool {
+        *self.replicas != ReplicaPolicy::Never
+    }
+
     fn time_to_send(&self) -> Duration {
         self.valid_until.saturating_sub(self.shared.clock.now())
     }
@@ -273,7 +280,9 @@ impl<'a> Request<'a> {
         let reply = result.replies.pop().ok_or_else(CommandError::missing_reply)??;
         let reply = ScriptReply::parse(reply).ok_or_else(malformed)?;
         // These calls write nothing that could be confirmed.
-        if self.replicas == 0 || matches!(reply.status, PublishStatus::NoReceipt | PublishStatus::NoReply) {
+        if !self.may_wait_for_replicas()
+            || matches!(reply.status, PublishStatus::NoReceipt | PublishStatus::NoReply)
+        {
             return Ok(reply);
         }
         match result.unconfirmed {
@@ -307,7 +316,7 @@ impl<'a> Request<'a> {
         let role = ConnectionRole::Default;
         let key = &self.target.stream_key;
         let commands = std::slice::from_ref(command);
-        let wait = ReplicaWait { replicas: self.replicas, timeout: self.time_to_end() };
+        let wait = ReplicaWait { policy: &self.replicas, timeout: self.time_to_end() };
         match limit {
             Limit::SendDeadline => {
                 let send_within = || self.time_to_send();

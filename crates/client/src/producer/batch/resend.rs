@@ -32,7 +32,7 @@ pub(super) enum ReceiptUnavailable {
 }
 
 impl Request<'_> {
-    /// Sends a batch that replicas must confirm, which is impossible without a receipt.
+    /// Sends a batch that a minimum of replicas must confirm, which needs a receipt.
     ///
     /// Raising a fence uses the receipt too: if the fence is already raised, nothing else is written.
     pub(super) async fn send_confirmed(&self, receipt: &mut Receipt) -> Ending {
@@ -95,7 +95,7 @@ impl Request<'_> {
         loop {
             tokio::time::sleep(jitter(backoff.next_delay(), rand::random()).min(self.time_to_end())).await;
             if self.time_to_end().is_zero() {
-                if self.replicas > 0 {
+                if self.may_wait_for_replicas() {
                     // The next batch then writes no message until replicas have confirmed a renewal.
                     receipt.lost();
                 }

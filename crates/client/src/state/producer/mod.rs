@@ -273,10 +273,10 @@ impl ProducerState {
         shard.into_iter().chain(self.queues.unraised_shard(lease, key)).collect()
     }
 
-    /// Returns the number of replicas that must confirm a batch, even if the routing has expired.
+    /// Returns the latest routing, even if it has expired.
     #[must_use]
-    pub fn wait_replicas(&self) -> u32 {
-        self.cached.as_ref().map_or(0, |cached| cached.routing.wait_replicas)
+    pub fn last_routing(&self) -> Option<&ProducerRouting> {
+        self.cached.as_ref().map(|cached| &cached.routing)
     }
 
     /// Returns the start and end of the cached routing's validity, even if it has expired.

@@ -499,12 +499,10 @@ impl Queue {
             batch.ids.push(id);
             batch.messages.push(message);
         }
-        if self.data.storage.settings.wait_replicas > 0 {
-            // A server without its replicas fails here. After an append, every retry would add a copy.
-            let shards = batches.keys().copied().collect();
-            let reached = self.data.storage.messages()?.shard_times(prefix, &shards).await;
-            reached.map_err(failed("reach the shards", prefix))?;
-        }
+        // A server without its replicas fails here. After an append, every retry would add a copy.
+        let shards = batches.keys().copied().collect();
+        let reached = self.data.storage.messages()?.shard_times(prefix, &shards).await;
+        reached.map_err(failed("reach the shards", prefix))?;
         let mut results = self.append_batches(&batches, routing.layout, WhenFull::Reject).await?;
         batches.retain(|shard, _| {
             results.get(shard).is_some_and(|result| result.ids.is_empty() && result.is_out_of_memory())

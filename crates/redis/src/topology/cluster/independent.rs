@@ -7,7 +7,8 @@ use redis::Cmd;
 use super::{Cluster, MAX_REDIRECTIONS, is_redirection, key_slot, with_asking, without_asking};
 use crate::connection::pool::ConnectionRole;
 use crate::connection::reconnect::{Deadlines, pad_replies};
-use crate::connection::replication::{ReplicaWait, Replicated};
+use crate::connection::replica_policy::ReplicaWait;
+use crate::connection::replication::Replicated;
 use crate::error::ServerError;
 
 impl Cluster {
@@ -17,7 +18,7 @@ impl Cluster {
         role: ConnectionRole,
         key: &str,
         commands: &[Cmd],
-        wait: ReplicaWait,
+        wait: ReplicaWait<'_>,
         deadlines: Deadlines<'_>,
     ) -> Replicated {
         let slot = key_slot(key);
@@ -35,7 +36,9 @@ impl Cluster {
             let remaining = &commands[outcomes.len()..];
             let node = self.node(&to);
             let asked = asking.then(|| with_asking(remaining));
-            let sent = node.send(role, key, asked.as_deref().unwrap_or(remaining), wait, deadlines).await;
+            let owns = |slot| self.table.read().owner(slot).as_ref() == Some(&to);
+            let sent =
+                node.send(role, key, asked.as_deref().unwrap_or(remaining), wait, owns, deadlines).await;
             let reply = if asking { sent.replies.map(without_asking) } else { sent.replies };
             redirections += 1;
             let unsettled = match reply {

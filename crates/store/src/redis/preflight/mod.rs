@@ -103,11 +103,12 @@ async fn run_preflight(store: &RedisStore) -> Result<(), StoreError> {
         return Err(ErrorDetail::other(missing).misconfigured());
     }
     warn_if_replica(store, deadline).await;
+    store.discover_replicas(deadline).await;
     Ok(())
 }
 
 async fn check_wait_permission(store: &RedisStore, key: &str, deadline: Instant) -> Result<(), StoreError> {
-    if store.replication.required() == 0 {
+    if store.replication.policy.minimum() == 0 {
         return Ok(());
     }
     match store.client.command(ConnectionRole::Default, key, redis::cmd("WAIT").arg(0).arg(1), deadline).await

@@ -1,0 +1,72 @@
+//! Says on which masters a write waits for replicas (protocol: "Replicas").
+
+use std::time::Duration;
+
+use rsc_protocol::replicas::ReplicatedMaster;
+
+/// The meaning of `redis.wait-replicas` for one process.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum ReplicaPolicy {
+    /// No write waits.
+    #[default]
+    Never,
+    /// A coordinator asks every master for its replicas.
+    Discovered {
+        /// The least number of replicas that must confirm a write.
+        minimum: u32,
+    },
+    /// A client asks only the masters that its coordinator has named, unless it has a minimum.
+    Announced {
+        /// The least number of replicas that must confirm a write.
+        minimum: u32,
+        /// The masters that have replicas.
+        masters: Vec<ReplicatedMaster>,
+    },
+}
+
+impl ReplicaPolicy {
+    /// Returns the policy of a coordinator whose `redis.wait-replicas` is `setting`.
+    #[must_use]
+    pub fn configured(setting: Option<u32>) -> Self {
+        match setting {
+            Some(0) => ReplicaPolicy::Never,
+            _ => ReplicaPolicy::Discovered { minimum: setting.unwrap_or(0) },
+        }
+    }
+
+    /// Returns the policy of a client that has received these `waitReplicas` and `replicatedMasters`.
+    #[must_use]
+    pub fn announced(minimum: u32, masters: &[ReplicatedMaster]) -> Self {
+        if minimum == 0 && masters.is_empty() {
+            return ReplicaPolicy::Never;
+        }
+        ReplicaPolicy::Announced { minimum, masters: masters.to_vec() }
+    }
+
+    /// Returns the least number of replicas that must confirm a write, however many are in sync.
+    #[must_use]
+    pub fn minimum(&self) -> u32 {
+        match self {
+            ReplicaPolicy::Never => 0,
+            ReplicaPolicy::Discovered { minimum } | ReplicaPolicy::Announced { minimum, .. } => *minimum,
+        }
+    }
+}
+
+/// The replicas that a write waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ReplicaWait<'a> {
+    /// Which replicas must confirm it.
+    pub policy: &'a ReplicaPolicy,
+    /// How long after the call they may confirm it. This can exceed the deadline for the master's reply.
+    ///
+    /// While `INFO` lists fewer responsive replicas than the policy's minimum, the master may have been
+    /// replaced. The write then gets only one `WAIT`, for a quarter of the time that the master has for its
+    /// reply.
+    pub timeout: Duration,
+}
+
+impl ReplicaWait<'static> {
+    /// Waits for no replica.
+    pub const NONE: Self = ReplicaWait { policy: &ReplicaPolicy::Never, timeout: Duration::ZERO };
+}

@@ -1,0 +1,150 @@
+//! Asks whether a master that has lost a replica is still the one that the others follow (protocol:
+//! "In-sync replicas").
+//!
+//! The witnesses are those who would elect a new master: the sentinels, or the masters of a cluster.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::reconnect::{Connection, MasterResolver};
+use crate::config::address::Endpoint;
+use crate::error::RedisClientError;
+use crate::values::text;
+
+/// What a witness knows about a master.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Testimony {
+    /// A majority has heard from the master at this time or later.
+    HeardAt(Instant),
+    /// No majority is known to follow the master.
+    Unheard,
+    /// The master knows that it cannot reach a majority.
+    Isolated,
+    /// There is no witness, or this user may not ask it.
+    Unavailable,
+}
+
+impl Testimony {
+    /// Concludes from how long each of some `voters` had not heard from the master at `asked_at`.
+    pub(crate) fn of_majority(mut silences: Vec<Duration>, voters: usize, asked_at: Instant) -> Self {
+        silences.sort_unstable();
+        let heard_at = silences.get(voters / 2).and_then(|silence| asked_at.checked_sub(*silence));
+        heard_at.map_or(Testimony::Unheard, Testimony::HeardAt)
+    }
+}
+
+/// Who can vouch for one master.
+#[derive(Debug)]
+pub(super) enum Witness {
+    Sentinels(Arc<dyn MasterResolver>),
+    /// The master's own record of the other masters' replies, read on this connection.
+    Cluster(Arc<Connection>),
+    /// Behind a single address, whoever promotes a replica is unknown.
+    None,
+}
+
+impl Witness {
+    /// Counts the replicas that the witness believes to be running.
+    pub(super) async fn running_replicas(&self) -> Result<usize, RedisClientError> {
+        match self {
+            Witness::Sentinels(sentinels) => sentinels.running_replicas().await,
+            Witness::Cluster(_) | Witness::None => Ok(0),
+        }
+    }
+
+    /// Asks about the master at `master`. Ends within a limited time.
+    pub(super) async fn testify(&self, master: &Endpoint) -> Testimony {
+        match self {
+            Witness::Sentinels(sentinels) => sentinels.testify(master).await,
+            Witness::Cluster(connection) => ask_cluster_node(connection).await,
+            Witness::None => Testimony::Unavailable,
+        }
+    }
+}
+
+async fn ask_cluster_node(connection: &Arc<Connection>) -> Testimony {
+    let asked_at = Instant::now();
+    let commands =
+        [redis::cmd("CLUSTER").arg("NODES").to_owned(), redis::cmd("INFO").arg("server").to_owned()];
+    let Ok(replies) = connection.pipeline(&commands, asked_at + connection.connect_timeout()).await else {
+        return Testimony::Unheard;
+    };
+    let mut texts = Vec::new();
+    for reply in replies {
+        match reply {
+            Ok(value) => texts.extend(text(value)),
+            Err(error) if error.code == "BUSY" => return Testimony::Unheard,
+            Err(_) => return Testimony::Unavailable,
+        }
+    }
+    let [nodes, server] = &texts[..] else { return Testimony::Unavailable };
+    let server_time = server.lines().find_map(|line| line.strip_prefix("server_time_usec:")?.parse().ok());
+    let Some(server_time) = server_time.map(Duration::from_micros) else { return Testimony::Unavailable };
+    cluster_testimony(nodes, server_time, asked_at)
+}
+
+/// Interprets the reply to `CLUSTER NODES` of a master whose clock then showed `server_time`.
+fn cluster_testimony(nodes: &str, server_time: Duration, asked_at: Instant) -> Testimony {
+    let mut voters = 0;
+    let mut silences = Vec::new();
+    for line in nodes.lines() {
+        let fields: Vec<&str> = line.split(' ').collect();
+        let [_id, _address, flags, _master, _ping_sent, pong_received, _epoch, _link, slots @ ..] =
+            &fields[..]
+        else {
+            continue;
+        };
+        // Only masters with slots vote. A slot in brackets is being moved.
+        if slots.iter().all(|slot| slot.starts_with('[')) {
+            continue;
+        }
+        voters += 1;
+        let has_flag = |name: &str| flags.split(',').any(|flag| flag == name);
+        if has_flag("myself") {
+            silences.push(Duration::ZERO);
+        } else if !has_flag("fail") && !has_flag("fail?") {
+            let pong_received = Duration::from_millis(pong_received.parse().unwrap_or(0));
+            silences.push(server_time.saturating_sub(pong_received));
+        }
+    }
+    if silences.len() * 2 <= voters {
+        return Testimony::Isolated;
+    }
+    Testimony::of_majority(silences, voters, asked_at)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the testimony of a master whose clock shows 100 s, beside a replica and a master without slots.
+    fn testimony_with(other_masters: &[(&str, u64)], asked_at: Instant) -> Testimony {
+        let mut lines = vec![
+            "a :1@2 myself,master - 0 0 1 connected 0-99 [5->-b]".to_owned(),
+            "r :1@2 slave a 0 100000 1 connected".to_owned(),
+            "e :1@2 master - 0 100000 0 connected".to_owned(),
+        ];
+        let line = |(flags, pong): &(&str, u64)| format!("b :1@2 {flags} - 0 {pong} 2 connected 100");
+        lines.extend(other_masters.iter().map(line));
+        cluster_testimony(&lines.join("\n"), Duration::from_secs(100), asked_at)
+    }
+
+    #[test]
+    fn cluster_has_heard_from_a_master_when_most_masters_have_answered_it() {
+        let now = Instant::now() + Duration::from_secs(100);
+        let heard_ago = |seconds| Testimony::HeardAt(now - Duration::from_secs(seconds));
+        assert_eq!(testimony_with(&[], now), heard_ago(0));
+        assert_eq!(testimony_with(&[("master", 93_000)], now), heard_ago(7));
+        assert_eq!(testimony_with(&[("master", 93_000), ("master", 98_000)], now), heard_ago(2));
+        assert_eq!(testimony_with(&[("master", 93_000), ("master,fail", 98_000)], now), heard_ago(7));
+    }
+
+    #[test]
+    fn master_that_suspects_half_of_the_masters_is_isolated() {
+        let now = Instant::now();
+        assert_eq!(testimony_with(&[("master,fail?", 99_000)], now), Testimony::Isolated);
+        assert_eq!(testimony_with(&[("master,fail?", 0), ("master,fail", 0)], now), Testimony::Isolated);
+    }
+}
