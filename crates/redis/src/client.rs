@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use crate::connection::claim::Claim;
 use crate::connection::pool::{ConnectionRole, Node};
 use crate::connection::reconnect::{Deadlines, Reply, pad_replies};
-use crate::connection::replica_policy::{ReplicaPolicy, ReplicaWait};
+use crate::connection::replica_policy::{OnlyMaster, ReplicaPolicy, ReplicaWait};
 use crate::connection::replication::{NodeReplies, Replicated};
 use crate::error::{CommandError, RedisClientError, ServerError};
 use crate::topology::cluster::Cluster;
@@ -72,7 +72,7 @@ impl RedisClient {
         match self {
             RedisClient::Single(node) => {
                 let NodeReplies { replies, unconfirmed } =
-                    node.send(role, key, commands, wait, |_| true, deadlines).await;
+                    node.send(role, key, commands, wait, &OnlyMaster, deadlines).await;
                 let replies = match replies {
                     Ok(replies) => pad_replies(replies, commands.len()),
                     Err(failure) => vec![Err(failure); commands.len()],
@@ -155,6 +155,9 @@ impl RedisClient {
     pub fn replicated_masters(&self, policy: &ReplicaPolicy) -> Vec<ReplicatedMaster> {
         if *policy == ReplicaPolicy::Never {
             return Vec::new();
+        }
+        if let RedisClient::Cluster(cluster) = self {
+            cluster.refresh_if_old();
         }
         self.cached_masters().iter().filter_map(|(slot, node)| node.announcement(policy, *slot)).collect()
     }

@@ -33,12 +33,17 @@ impl Application {
     }
 }
 
+async fn wait_for_dead_letter(master: &RedisServer) {
+    wait_until("a dead letter is stored", async || master.query::<u64>(&["XLEN", "orders:g:dlq"]) == 1).await;
+    wait_until_acked(master, 1).await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn master_gets_no_wait_until_it_has_a_replica() {
     let master = RedisServer::start();
     let application = Application::start(&master).await;
     application.publish().await;
-    wait_until_acked(&master, 1).await;
+    wait_for_dead_letter(&master).await;
 
     let routing = application.daemon.api().get("/coord/v1/streams/orders/producer-routing").await.success();
     assert!(routing["replicatedMasters"].is_null(), "{routing}");
@@ -66,8 +71,7 @@ async fn denied_command_stops_nothing_and_health_warns() {
 
         application.publish().await;
 
-        wait_until_acked(&master, 1).await;
-        assert_eq!(master.query::<u64>(&["XLEN", "orders:g:dlq"]), 1);
+        wait_for_dead_letter(&master).await;
         let health = application.health().await;
         let warning = health["store"]["replicaWarnings"][0]["message"].as_str().unwrap();
         assert!(warning.contains(&format!("does not allow {command}")), "{health}");

@@ -3,9 +3,10 @@
 
 use std::time::Duration;
 
+use rsc_protocol::replicas::ReplicatedMaster;
 use rsc_redis::{
-    ConnectionRole, ConnectionSettings, Deployment, RedisMode, ReplicaPolicy, ReplicaWait, Replicated,
-    ReplicationError,
+    ConnectionRole, ConnectionSettings, Deployment, RedisClient, RedisMode, ReplicaPolicy, ReplicaWait,
+    Replicated, ReplicationError,
 };
 use rsc_testkit::{ClusterSettings, RedisCluster, RedisSentinel, SentinelSettings, wait_until};
 use tokio::time::{Instant, sleep};
@@ -38,8 +39,12 @@ async fn write(deployment: &Deployment) -> Replicated {
 }
 
 async fn write_within(deployment: &Deployment, timeout: Duration) -> Replicated {
+    write_with(deployment, &ReplicaPolicy::configured(None), timeout).await
+}
+
+async fn write_with(deployment: &Deployment, policy: &ReplicaPolicy, timeout: Duration) -> Replicated {
     let commands = [redis::cmd("INCR").arg("counter").to_owned()];
-    let wait = ReplicaWait { policy: &ReplicaPolicy::configured(None), timeout };
+    let wait = ReplicaWait { policy, timeout };
     let deadline = Instant::now() + COMMAND_TIMEOUT;
     deployment
         .client
@@ -95,6 +100,44 @@ async fn dead_or_frozen_replica_pauses_writes_briefly_whatever_the_timeout() {
         // The limit is four seconds. The fifth is for a busy machine, and ends a default publish.
         assert!(started.elapsed() < Duration::from_secs(5), "{:?}", started.elapsed());
     }
+}
+
+#[tokio::test]
+async fn replica_that_has_left_the_set_does_not_confirm_for_a_promoted_one() {
+    let redis = start_servers();
+    let deployment = connect(&redis);
+    wait_until("a write is confirmed", async || is_confirmed(&deployment).await).await;
+    redis.pause(2);
+    assert!(write_within(&deployment, COMMAND_TIMEOUT).await.into_results()[0].is_ok());
+
+    redis.server(1).exec(&["REPLICAOF", "NO", "ONE"]);
+    redis.server(2).resume();
+
+    assert!(!is_confirmed(&deployment).await);
+}
+
+#[tokio::test]
+async fn client_waits_on_a_master_that_was_announced_by_a_slot_that_has_moved() {
+    let cluster = RedisCluster::start();
+    let settings =
+        ConnectionSettings { mode: RedisMode::Cluster, urls: cluster.urls(), ..ConnectionSettings::new("") };
+    let deployment = Deployment::new(&settings).unwrap();
+    let master = cluster.master_of("counter");
+    (0..2).for_each(|_| cluster.node(master).write_replicated(&["INCR", "counter"], 1));
+    wait_until("the slot map has the replicas", async || {
+        let RedisClient::Cluster(client) = &deployment.client else { unreachable!() };
+        client.connect(Instant::now() + COMMAND_TIMEOUT).await.unwrap();
+        client.nodes().len() == cluster.indices().count()
+    })
+    .await;
+    let slot = [0, 16_383].into_iter().find(|slot| cluster.master_of_slot(*slot) != master).unwrap();
+    let announced = ReplicatedMaster { slot, replicas: 1, replication_id: "id".to_owned() };
+    cluster.pause(cluster.replica_of(master));
+
+    let policy = ReplicaPolicy::announced(0, &[announced]);
+    let written = write_with(&deployment, &policy, Duration::from_millis(750)).await;
+
+    assert!(written.unconfirmed.is_some(), "{written:?}");
 }
 
 #[tokio::test]

@@ -21,7 +21,7 @@ pub(crate) struct MasterInfo<'a> {
 #[derive(Debug)]
 pub(super) struct Position {
     replication_id: String,
-    offset: u64,
+    pub(super) offset: u64,
 }
 
 /// A replica that is connected to the master.
@@ -74,10 +74,19 @@ impl<'a> MasterInfo<'a> {
         self.replication_id == position.replication_id
     }
 
-    /// Counts the replicas that have acknowledged everything up to `position`, which is this master's.
-    pub(super) fn replicas_at(&self, position: &Position) -> u32 {
-        let count = self.online_replicas().filter(|replica| replica.offset >= position.offset).count();
+    /// Counts the replicas that have acknowledged `offset`.
+    pub(super) fn replicas_at(&self, offset: u64) -> u32 {
+        let count = self.online_replicas().filter(|replica| replica.offset >= offset).count();
         u32::try_from(count).unwrap_or(u32::MAX)
+    }
+
+    /// Returns an offset that follows the writes for which a `WAIT` before this reply has returned `count`.
+    ///
+    /// `WAIT` does not name the replicas that it has counted, but they are those with the highest offsets.
+    pub(super) fn offset_confirmed_by(&self, count: u32) -> Option<u64> {
+        let mut offsets: Vec<u64> = self.online_replicas().map(|replica| replica.offset).collect();
+        offsets.sort_unstable();
+        offsets.into_iter().nth_back(usize::try_from(count).ok()?.checked_sub(1)?)
     }
 
     /// Returns the addresses of the replicas that have not reached `position`, or else of the silent ones.
@@ -130,10 +139,18 @@ mod tests {
         let old = text("old");
         let master = MasterInfo::parse(&old).unwrap();
         let position = master.position();
-        assert_eq!(master.replicas_at(&position), 1);
+        assert_eq!(master.replicas_at(position.offset), 1);
         assert_eq!(master.slow_replicas(Some(&position)), ["::1:1"]);
         assert!(master.has_produced(&position));
         assert!(!MasterInfo::parse(&text("new")).unwrap().has_produced(&position));
+    }
+
+    #[test]
+    fn wait_has_counted_the_replicas_with_the_highest_offsets() {
+        let text = format!("role:master\n{BEHIND}\n{CURRENT}\nmaster_repl_offset:79");
+        let master = MasterInfo::parse(&text).unwrap();
+        let offsets = [0, 1, 2, 3].map(|count| master.offset_confirmed_by(count));
+        assert_eq!(offsets, [None, Some(42), Some(41), None]);
     }
 
     #[test]

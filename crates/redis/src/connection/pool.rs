@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use super::dial::{Dialer, ServerKind};
 use super::reconnect::{Connection, Deadlines, Target};
-use super::replica_policy::{ReplicaPolicy, ReplicaWait};
+use super::replica_policy::{OnlyMaster, Placement, ReplicaPolicy, ReplicaWait};
 use super::replication::{NodeReplies, Rounds};
 use super::runtime::{self, LocalRuntime};
 use super::witness::Witness;
@@ -89,18 +89,16 @@ impl Node {
     }
 
     /// Sends a pipeline: in a round if it waits for replicas, and otherwise on the connection for `role`.
-    ///
-    /// `owns` says whether a cluster slot is this server's.
     pub(crate) async fn send(
         &self,
         role: ConnectionRole,
         key: &str,
         commands: &[Cmd],
         wait: ReplicaWait<'_>,
-        owns: impl Fn(u16) -> bool,
+        placement: &impl Placement,
         deadlines: Deadlines<'_>,
     ) -> NodeReplies {
-        if !self.rounds.engage(wait.policy, owns) {
+        if !self.rounds.engage(wait.policy, placement) {
             return self.connection(role, key).pipeline(commands, deadlines).await.into();
         }
         Box::pin(self.rounds.send(commands.to_vec(), wait, deadlines)).await
@@ -108,12 +106,12 @@ impl Node {
 
     /// See [`RedisClient::waits_for_replicas`](crate::RedisClient::waits_for_replicas).
     pub(crate) fn waits_for_replicas(&self, policy: &ReplicaPolicy) -> bool {
-        self.rounds.engage(policy, |_| true)
+        self.rounds.engage(policy, &OnlyMaster)
     }
 
     /// Describes this master, which owns `slot`, for clients. `None` if they need not watch it.
     pub(crate) fn announcement(&self, policy: &ReplicaPolicy, slot: u16) -> Option<ReplicatedMaster> {
-        self.rounds.engage(policy, |_| true);
+        self.rounds.engage(policy, &OnlyMaster);
         self.rounds.watch.announcement(slot)
     }
 

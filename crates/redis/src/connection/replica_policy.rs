@@ -53,6 +53,25 @@ impl ReplicaPolicy {
     }
 }
 
+/// What the slot map of a process says about one master.
+pub(crate) trait Placement {
+    fn owns(&self, slot: u16) -> bool;
+    fn has_replicas(&self) -> bool;
+}
+
+/// The placement of a master that every announcement refers to.
+pub(crate) struct OnlyMaster;
+
+impl Placement for OnlyMaster {
+    fn owns(&self, _slot: u16) -> bool {
+        true
+    }
+
+    fn has_replicas(&self) -> bool {
+        false
+    }
+}
+
 /// The replicas that a write waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReplicaWait<'a> {

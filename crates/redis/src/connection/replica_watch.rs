@@ -32,8 +32,8 @@ const WAIT_RETRY_INTERVAL: Duration = Duration::from_secs(30);
 pub(super) enum Reason {
     /// The process finds replicas by itself, so the watch never ends.
     Discovery,
-    /// Writes need a minimum of replicas, and the coordinator has not named this master.
-    Minimum,
+    /// The master may have replicas, but the coordinator has not said how many.
+    Uncounted,
     Announced(ReplicatedMaster),
 }
 
@@ -60,6 +60,9 @@ struct State {
     /// When a reply last showed that the master has, or has just had, replicas.
     replicas_seen_at: Option<Instant>,
     has_backlog: bool,
+    has_had_members: bool,
+    /// Whether the latest reply came from a server that has become a replica.
+    is_demoted: bool,
     is_info_denied: bool,
     /// When `WAIT` was last refused, unless it has worked since.
     wait_denied_at: Option<Instant>,
@@ -120,7 +123,7 @@ impl ReplicaWatch {
     pub(super) fn next_poll(&self) -> Poll {
         let mut state = self.state.lock();
         let has_seen_replicas = state.has_seen_replicas_lately();
-        let has_replicas = !state.replicas.is_empty();
+        let has_replicas = !state.replicas.is_empty() && !state.is_demoted;
         let is_info_denied = state.is_info_denied;
         let Some(run) = &mut state.run else { return Poll::Stop };
         let is_discovery = run.reason == Reason::Discovery;
@@ -170,7 +173,7 @@ impl ReplicaWatch {
                 count: usize::try_from(master.replicas).unwrap_or(usize::MAX),
                 replication_id: Some(master.replication_id),
             },
-            Reason::Discovery | Reason::Minimum => {
+            Reason::Discovery | Reason::Uncounted => {
                 let count = self.witness.running_replicas().await.unwrap_or_else(|error| {
                     tracing::warn!(%error, "cannot list the replicas; a failover that is running can lose writes");
                     0
@@ -192,11 +195,14 @@ impl ReplicaWatch {
             Ok(value) => {
                 state.is_info_denied = false;
                 let text = text(value).unwrap_or_default();
-                let Some(info) = MasterInfo::parse(&text) else { return };
+                let info = MasterInfo::parse(&text);
+                state.is_demoted = info.is_none();
+                let Some(info) = info else { return };
                 let now = Instant::now();
                 let is_new_master = state.replicas.replication_id() != Some(info.replication_id);
                 state.replicas.observe(&info, sent_at, now);
                 state.has_backlog = info.has_backlog;
+                state.has_had_members |= state.required() > 0;
                 if !state.replicas.is_empty() || (is_new_master && info.has_backlog) {
                     state.replicas_seen_at = Some(now);
                 }
@@ -239,6 +245,16 @@ impl ReplicaWatch {
         self.state.lock().required()
     }
 
+    /// See [`InSyncReplicas::members_at`].
+    pub(super) fn members_at(&self, offset: u64) -> u32 {
+        u32::try_from(self.state.lock().replicas.members_at(offset)).unwrap_or(u32::MAX)
+    }
+
+    /// See [`InSyncReplicas::outsiders`].
+    pub(super) fn outsiders(&self) -> u32 {
+        u32::try_from(self.state.lock().replicas.outsiders()).unwrap_or(u32::MAX)
+    }
+
     /// See [`InSyncReplicas::is_isolated`].
     pub(super) fn is_isolated(&self) -> bool {
         self.state.lock().replicas.is_isolated()
@@ -267,7 +283,7 @@ impl ReplicaWatch {
     pub(super) fn warning(&self, node: String) -> Option<ReplicaWarning> {
         let state = self.state.lock();
         let slow_replicas = state.replicas.too_slow();
-        let has_had_replicas = state.has_backlog || state.replicas_seen_at.is_some();
+        let has_had_replicas = state.has_backlog || state.has_had_members;
         if state.is_info_denied {
             Some(ReplicaWarning::denied(node, "INFO"))
         } else if state.wait_denied_at.is_some() {

@@ -23,7 +23,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::master_info::{MasterInfo, Position};
 use super::reconnect::{Connection, Deadlines, Reply};
-use super::replica_policy::{ReplicaPolicy, ReplicaWait};
+use super::replica_policy::{Placement, ReplicaPolicy, ReplicaWait};
 use super::replica_watch::{Poll, Reason, ReplicaWatch};
 use super::witness::Witness;
 use crate::error::{Cause, CommandError, ErrorDetail, RedisClientError, ReplicationError};
@@ -171,8 +171,8 @@ struct Confirmations<'a> {
     wait_reply: Option<Reply>,
     /// `None` if `INFO` is denied, or the server is no master.
     master: Option<MasterInfo<'a>>,
-    in_sync_replicas: u32,
-    is_isolated: bool,
+    /// It has seen that `INFO`.
+    watch: &'a ReplicaWatch,
 }
 
 impl Confirmations<'_> {
@@ -194,6 +194,12 @@ impl Confirmations<'_> {
         }
     }
 
+    /// Returns the lowest offset that is known to include `written`.
+    fn offset_after(&self, written: &Written) -> Option<u64> {
+        let by_wait = self.master.as_ref()?.offset_confirmed_by(self.wait_count()?);
+        by_wait.into_iter().chain(written.position.as_ref().map(|position| position.offset)).min()
+    }
+
     /// Checks that enough replicas have a write that the round [covers](Self::cover).
     fn check(&self, written: &Written) -> Result<(), ReplicationError> {
         let configured = written.request.minimum;
@@ -204,10 +210,14 @@ impl Confirmations<'_> {
             let error = ReplicationError::WaitUnavailable(Box::new(error.clone()));
             return if configured == 0 { Ok(()) } else { Err(error) };
         }
-        let required = configured.max(self.in_sync_replicas);
-        let progress = self.master.as_ref().zip(written.position.as_ref());
-        let by_offset = progress.map_or(0, |(master, position)| master.replicas_at(position));
-        let confirmed = self.wait_count().map_or(0, |count| count.max(by_offset));
+        let wait_count = self.wait_count().unwrap_or(0);
+        let offset = self.offset_after(written);
+        let members = offset.map_or(0, |offset| self.watch.members_at(offset));
+        let in_sync = self.watch.required();
+        let by_offset =
+            self.master.as_ref().zip(offset).map_or(0, |(master, offset)| master.replicas_at(offset));
+        let confirmed = if members < in_sync { members } else { wait_count.max(by_offset) };
+        let required = configured.max(in_sync);
         if confirmed >= required {
             return Ok(());
         }
@@ -226,18 +236,19 @@ impl Rounds {
 
     /// Starts to watch the master if `policy` asks for that, and returns whether its writes need a round.
     ///
-    /// `owns` says whether a cluster slot is this master's.
-    pub(super) fn engage(self: &Arc<Self>, policy: &ReplicaPolicy, owns: impl Fn(u16) -> bool) -> bool {
+    pub(super) fn engage(self: &Arc<Self>, policy: &ReplicaPolicy, placement: &impl Placement) -> bool {
         let announced: &[ReplicatedMaster] = match policy {
             ReplicaPolicy::Never => return false,
             ReplicaPolicy::Discovered { .. } => &[],
             ReplicaPolicy::Announced { masters, .. } => masters,
         };
         if !self.watch.is_running() {
-            let reason = match (policy, announced.iter().find(|master| owns(master.slot))) {
+            let reason = match (policy, announced.iter().find(|master| placement.owns(master.slot))) {
                 (ReplicaPolicy::Discovered { .. }, _) => Reason::Discovery,
+                (_, Some(master)) if master.replication_id.is_empty() => Reason::Uncounted,
                 (_, Some(master)) => Reason::Announced(master.clone()),
-                (_, None) if policy.minimum() > 0 => Reason::Minimum,
+                // After a reshard, the coordinator may name this master by a slot that it no longer has.
+                (_, None) if policy.minimum() > 0 || placement.has_replicas() => Reason::Uncounted,
                 (_, None) => return false,
             };
             if self.watch.start(reason) {
@@ -381,7 +392,10 @@ impl Rounds {
         let sent_at = Instant::now();
         let responsive_before = self.responsive_replicas.load(Ordering::Relaxed);
         let requests = || round.iter().chain(waiting.iter().map(|written| &written.request));
-        let replicas = requests().map(|request| request.minimum).fold(self.watch.required(), u32::max);
+        // `WAIT` counts any replica. While a write waits for a member, the others must not end it at once.
+        let outsiders = if waiting.is_empty() { 0 } else { self.watch.outsiders() };
+        let for_members = self.watch.required().saturating_add(outsiders);
+        let replicas = requests().map(|request| request.minimum).fold(for_members, u32::max);
         let timeout = requests().map(|request| request.max_wait(responsive_before, sent_at)).min();
         let max_silence = requests().filter_map(|request| request.max_silence).min();
 
@@ -413,7 +427,6 @@ impl Rounds {
             self.watch.observe_wait(reply.as_ref().err().filter(|error| error.rules_out_wait()));
         }
         let info = info_reply.clone().and_then(|reply| text(reply.ok()?).ok());
-        // `WAIT` counts any replica. One that is new to the set must not stand in for a missing one.
         if let Some(info_reply) = info_reply {
             self.watch.observe(info_reply, sent_at);
         }
@@ -422,8 +435,7 @@ impl Rounds {
             generation: self.connection.generation(),
             wait_reply,
             master: info.as_deref().and_then(MasterInfo::parse),
-            in_sync_replicas: self.watch.required(),
-            is_isolated: self.watch.is_isolated(),
+            watch: &self.watch,
         };
         let responsive = confirmations.master.as_ref().map_or(0, MasterInfo::responsive_replicas);
         self.responsive_replicas.store(responsive, Ordering::Relaxed);
@@ -471,7 +483,7 @@ fn settle(
         let request = &written.request;
         let has_time = now < request.confirm_by && !request.reply.is_closed();
         // Otherwise the caller should look for the server that has replaced this one.
-        let is_master = confirmations.wait_count().is_some() && !confirmations.is_isolated;
+        let is_master = confirmations.wait_count().is_some() && !confirmations.watch.is_isolated();
         let has_replicas = request.can_be_confirmed_by(responsive_replicas);
         if written.unconfirmed.is_some() && has_time && is_master && has_replicas {
             written.position =

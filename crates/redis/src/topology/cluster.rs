@@ -34,6 +34,9 @@ const TRYAGAIN_BACKOFF: Duration = Duration::from_millis(25);
 /// Number of nodes queried concurrently for the slot map.
 const REFRESH_FANOUT: usize = 7;
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a process that waits for replicas keeps a slot map. Clients and coordinators name a master by one
+/// of its slots, and no redirection tells them when a slot moves that they do not use.
+const MAX_SLOT_MAP_AGE: Duration = Duration::from_secs(30);
 
 /// A client for a Redis Cluster.
 #[derive(Debug)]
@@ -415,6 +418,15 @@ impl Cluster {
             to.host.clone_from(&queried.host);
         }
         Some(self.mappings.map_address(to))
+    }
+
+    /// Starts a refresh if the slot map is older than [`MAX_SLOT_MAP_AGE`].
+    pub(crate) fn refresh_if_old(self: &Arc<Self>) {
+        let last_finished = self.refresh_state.lock().last_finished;
+        if last_finished.is_some_and(|at| at.elapsed() > MAX_SLOT_MAP_AGE) {
+            let generation = self.table.read().generation;
+            drop(self.refresh_slots(generation));
+        }
     }
 
     fn refresh_in_background(self: &Arc<Self>, trigger: &Address) {

@@ -17,6 +17,7 @@ mod simulation;
 #[cfg(test)]
 mod tests;
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
@@ -53,7 +54,7 @@ enum Condition {
     Current,
     /// It is silent, or lacks writes that are older than [`MAX_LAG`].
     Slow,
-    /// It is connected, but has acknowledged nothing yet.
+    /// It is connected, but has not acknowledged the offset from which it may join.
     Unacknowledged,
     /// It is receiving a full copy of the master's data.
     Resynchronizing,
@@ -62,10 +63,10 @@ enum Condition {
 
 impl Condition {
     /// `required_offset` is the one that the master had [`MAX_LAG`] ago.
-    fn of(replica: &Replica<'_>, required_offset: u64) -> Self {
+    fn of(replica: &Replica<'_>, join_offset: u64, required_offset: u64) -> Self {
         if !replica.is_online {
             Condition::Resynchronizing
-        } else if replica.offset == 0 {
+        } else if replica.offset == 0 || replica.offset < join_offset {
             Condition::Unacknowledged
         } else if replica.is_silent() || replica.offset < required_offset {
             Condition::Slow
@@ -73,6 +74,17 @@ impl Condition {
             Condition::Current
         }
     }
+}
+
+/// One replica in one reply. The best sorts first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Listing {
+    condition: Condition,
+    offset: Reverse<u64>,
+}
+
+impl Listing {
+    const ABSENT: Self = Listing { condition: Condition::Absent, offset: Reverse(0) };
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -90,12 +102,16 @@ enum Standing {
 #[derive(Debug, Default)]
 struct Tracked {
     standing: Standing,
+    /// What it has acknowledged as of the latest reply.
+    offset: u64,
     /// When its [`PROBATION`] ends. `None` unless it is or has lately been slow.
     probation_until: Option<Instant>,
 }
 
 impl Tracked {
-    fn update(&mut self, condition: Condition, reply: &Observation) {
+    fn update(&mut self, listing: Listing, reply: &Observation) {
+        let Listing { condition, offset: Reverse(offset) } = listing;
+        self.offset = offset;
         if condition == Condition::Slow {
             self.probation_until = Some(reply.received_at + PROBATION);
         }
@@ -146,7 +162,8 @@ struct Answer {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Expected {
     pub(super) count: usize,
-    /// The master that has them. `None` stands for whichever replies first.
+    /// The master for which a coordinator has announced them as in sync. `None` if they are only known to
+    /// run, and follow whichever master replies first.
     pub(super) replication_id: Option<String>,
 }
 
@@ -166,6 +183,9 @@ pub(super) struct InSyncReplicas {
     by_address: BTreeMap<String, Vec<Tracked>>,
     /// The master's recent offsets and when they were received, oldest first.
     offsets: VecDeque<(Instant, u64)>,
+    /// One reply does not show whether a replica is a moment or a minute behind. If a coordinator has said
+    /// how many are in sync, each therefore joins only once it has reached the offset of the first reply.
+    join_offset: u64,
     expected: Expected,
     unseen: Option<Unseen>,
     /// The witness's latest answer, while a replica is lost.
@@ -188,13 +208,18 @@ impl InSyncReplicas {
             if self.expected.replication_id.as_ref().is_none_or(|id| id == info.replication_id) {
                 self.unseen = Some(Unseen { count: self.expected.count, since: received_at });
             }
+            if self.expected.replication_id.as_deref() == Some(info.replication_id) {
+                self.join_offset = info.offset;
+            }
         }
 
         let reply = Observation { sent_at, received_at, answer: self.answer };
         let required_offset = self.track_offset(info.offset, sent_at, received_at);
-        let mut listed = BTreeMap::<String, Vec<Condition>>::new();
+        let mut listed = BTreeMap::<String, Vec<Listing>>::new();
         for replica in &info.replicas {
-            listed.entry(replica.address()).or_default().push(Condition::of(replica, required_offset));
+            let condition = Condition::of(replica, self.join_offset, required_offset);
+            let listing = Listing { condition, offset: Reverse(replica.offset) };
+            listed.entry(replica.address()).or_default().push(listing);
             self.by_address.entry(replica.address()).or_default();
         }
         self.by_address.retain(|address, tracked| {
@@ -202,7 +227,11 @@ impl InSyncReplicas {
             !tracked.is_empty()
         });
 
-        let resynchronizing = info.replicas.iter().filter(|replica| !replica.is_online).count();
+        // The sentinels count a replica that is resynchronizing, but a coordinator does not.
+        let resynchronizing = match self.expected.replication_id {
+            None => info.replicas.iter().filter(|replica| !replica.is_online).count(),
+            Some(_) => 0,
+        };
         let count = self.expected.count.saturating_sub(self.member_count() + resynchronizing);
         let unseen = self.unseen.filter(|unseen| count > 0 && !reply.releases(unseen.since));
         self.unseen = unseen.map(|unseen| Unseen { count, ..unseen });
@@ -243,6 +272,19 @@ impl InSyncReplicas {
         self.member_count() + self.unseen.map_or(0, |unseen| unseen.count)
     }
 
+    /// Counts the members that have acknowledged `offset`. A replica outside the set never stands in for one,
+    /// because the member may be the one that has been promoted.
+    pub(super) fn members_at(&self, offset: u64) -> usize {
+        let has_offset =
+            |replica: &&Tracked| replica.standing != Standing::Outside && replica.offset >= offset;
+        self.by_address.values().flatten().filter(has_offset).count()
+    }
+
+    /// Counts the connected replicas that are not in the set.
+    pub(super) fn outsiders(&self) -> usize {
+        self.standings().filter(|standing| *standing == Standing::Outside).count()
+    }
+
     /// Returns whether the master has no replica at all, in sync or not.
     pub(super) fn is_empty(&self) -> bool {
         self.by_address.is_empty() && self.unseen.is_none()
@@ -277,15 +319,15 @@ impl InSyncReplicas {
     }
 }
 
-/// Applies the `conditions` that one reply lists at an address, and forgets the replicas that are gone.
-fn update_address(tracked: &mut Vec<Tracked>, mut conditions: Vec<Condition>, reply: &Observation) {
-    conditions.sort_unstable();
-    let count = tracked.len().max(conditions.len());
+/// Applies the `listings` that one reply has at an address, and forgets the replicas that are gone.
+fn update_address(tracked: &mut Vec<Tracked>, mut listings: Vec<Listing>, reply: &Observation) {
+    listings.sort_unstable();
+    let count = tracked.len().max(listings.len());
     tracked.resize_with(count, Tracked::default);
-    let mut conditions = conditions.into_iter();
+    let mut listings = listings.into_iter();
     tracked.retain_mut(|replica| {
-        let condition = conditions.next().unwrap_or(Condition::Absent);
-        replica.update(condition, reply);
-        condition != Condition::Absent || replica.standing != Standing::Outside
+        let listing = listings.next().unwrap_or(Listing::ABSENT);
+        replica.update(listing, reply);
+        listing.condition != Condition::Absent || replica.standing != Standing::Outside
     });
 }

@@ -186,9 +186,8 @@ impl Writer {
         }
         let info = master.info(now_ms);
         self.set.observe(&info, now, now);
-        let copies =
-            |write: &Write| info.replicas.iter().filter(|replica| replica.offset >= write.offset).count();
-        if let Some(write) = self.in_flight.take_if(|write| copies(write) >= self.set.required()) {
+        let is_confirmed = |write: &mut Write| self.set.members_at(write.offset) >= self.set.required();
+        if let Some(write) = self.in_flight.take_if(is_confirmed) {
             self.confirmed.push((write, now_ms - write.sent_ms));
             self.next_write_ms = write.sent_ms + master.plan.write_interval_ms;
         }

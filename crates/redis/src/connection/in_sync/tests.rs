@@ -23,7 +23,7 @@ impl Timeline {
 
     /// Starts with a reply that lists `replicas`.
     fn with(replicas: &[&str]) -> Self {
-        let mut timeline = Self::expecting(0, "old");
+        let mut timeline = Timeline { set: InSyncReplicas::default(), ..Self::expecting(0, "old") };
         timeline.required_after(0, replicas);
         timeline
     }
@@ -169,7 +169,30 @@ fn expected_replica_that_is_not_in_sync_counts_as_lost() {
         assert_eq!(timeline.required_after(12_999, replicas), 2);
         assert_eq!(timeline.required_after(13_000, replicas), 1);
     }
-    assert_eq!(Timeline::expecting(2, "old").required_after(0, &[A_RESYNCHRONIZING, B]), 1);
+}
+
+#[test]
+fn resynchronizing_replica_explains_a_missing_one_only_in_the_count_of_the_sentinels() {
+    assert_eq!(Timeline::expecting(1, "old").required_after(0, &[A_RESYNCHRONIZING]), 1);
+
+    let mut timeline = Timeline::expecting(0, "old");
+    timeline.set = InSyncReplicas::new(Expected { count: 1, replication_id: None });
+    assert_eq!(timeline.required_after(0, &[A_RESYNCHRONIZING]), 0);
+}
+
+#[test]
+fn new_client_admits_a_replica_that_was_not_announced_only_once_it_has_caught_up() {
+    let mut timeline = Timeline::expecting(0, "old");
+    assert_eq!(timeline.required_after(0, &[A_BEHIND]), 0);
+    assert_eq!(timeline.required_after(1, &[A]), 1);
+}
+
+#[test]
+fn replica_outside_the_set_confirms_nothing_for_a_member() {
+    let mut timeline = Timeline::with(&[A_SILENT, B]);
+    assert_eq!(timeline.set.members_at(42), 1);
+    assert_eq!(timeline.required_after(1_000, &[A]), 1);
+    assert_eq!((timeline.set.members_at(42), timeline.set.outsiders()), (0, 1));
 }
 
 #[test]

@@ -5,11 +5,32 @@ use std::sync::Arc;
 use redis::Cmd;
 
 use super::{Cluster, MAX_REDIRECTIONS, is_redirection, key_slot, with_asking, without_asking};
+use crate::config::address::Address;
 use crate::connection::pool::ConnectionRole;
 use crate::connection::reconnect::{Deadlines, pad_replies};
-use crate::connection::replica_policy::ReplicaWait;
+use crate::connection::replica_policy::{Placement, ReplicaPolicy, ReplicaWait};
 use crate::connection::replication::Replicated;
 use crate::error::ServerError;
+
+struct ClusterNode<'a> {
+    cluster: &'a Cluster,
+    address: &'a Address,
+}
+
+impl Placement for ClusterNode<'_> {
+    fn owns(&self, slot: u16) -> bool {
+        self.cluster.table.read().owner(slot).as_ref() == Some(self.address)
+    }
+
+    fn has_replicas(&self) -> bool {
+        let table = self.cluster.table.read();
+        table
+            .slot_map
+            .ranges()
+            .iter()
+            .any(|range| range.master == *self.address && !range.replicas.is_empty())
+    }
+}
 
 impl Cluster {
     /// See [`RedisClient::send_replicated`](crate::RedisClient::send_replicated).
@@ -21,6 +42,9 @@ impl Cluster {
         wait: ReplicaWait<'_>,
         deadlines: Deadlines<'_>,
     ) -> Replicated {
+        if *wait.policy != ReplicaPolicy::Never {
+            self.refresh_if_old();
+        }
         let slot = key_slot(key);
         let mut outcomes = Vec::with_capacity(commands.len());
         let (mut to, mut asking) = match self.owner(slot, deadlines.deadline()).await {
@@ -36,9 +60,10 @@ impl Cluster {
             let remaining = &commands[outcomes.len()..];
             let node = self.node(&to);
             let asked = asking.then(|| with_asking(remaining));
-            let owns = |slot| self.table.read().owner(slot).as_ref() == Some(&to);
-            let sent =
-                node.send(role, key, asked.as_deref().unwrap_or(remaining), wait, owns, deadlines).await;
+            let placement = ClusterNode { cluster: self, address: &to };
+            let sent = node
+                .send(role, key, asked.as_deref().unwrap_or(remaining), wait, &placement, deadlines)
+                .await;
             let reply = if asking { sent.replies.map(without_asking) } else { sent.replies };
             redirections += 1;
             let unsettled = match reply {
