@@ -29,6 +29,8 @@ pub enum Mutant {
     EqualLanes,
     /// A key stays fresh, however much handler time its backlog uses.
     NeverBusy,
+    /// A key with a burst becomes busy only once it has used the handler time.
+    WaitUntilBusy,
     /// A key's backlog ends when its queue runs empty, although it has unread messages.
     ForgetBacklogTime,
     /// The backlog lane gives all of its time to its fair queue.

@@ -21,7 +21,8 @@ use super::slot::{Disposition, FailedMessage, Failure, Parked, Pool, Slot, Store
 use crate::model::ids::TenantId;
 use crate::model::watermarks::Admission;
 
-/// A key is *busy* once its unbroken backlog has used this much handler time.
+/// A key is *busy* once its unbroken backlog has used this much handler time, or
+/// [is about to](KeyQueue::is_in_burst).
 pub(super) const BUSY_AFTER: Duration = Duration::from_millis(500);
 
 /// The end of one message's attempt.
@@ -469,6 +470,17 @@ impl KeyQueue {
         self.backlog_time >= BUSY_AFTER && !mutant!(NeverBusy)
     }
 
+    /// Returns whether the key has more than the largest window in memory, and will become busy before
+    /// that is handled.
+    ///
+    /// Waiting for that time to be used would let its messages fill the shard's share, which stops the reader.
+    /// A shorter queue does not count, so that one slow call does not demote a key that is catching up.
+    fn is_in_burst(&self, ledger: &Ledger) -> bool {
+        self.slots.len() > ledger.max_window
+            && self.backlog_time.saturating_add(self.waiting_work()) >= BUSY_AFTER
+            && !mutant!(WaitUntilBusy)
+    }
+
     /// Moves the key's messages to the pool of its window, so that the reader goes on to other keys. Those
     /// beyond the window are parked, and so is an incomplete batch per key. None of them may be handed out.
     fn move_to_window(&mut self, ledger: &mut Ledger) {
@@ -621,6 +633,9 @@ impl KeyQueue {
         let first_result = self.taken.drain(..).next().flatten();
         if first_result.is_some() && self.slots.front().is_some_and(Slot::is_repeated) {
             self.history.get_or_insert_default().add_setback(now);
+        }
+        if first_result.is_none() && self.is_in_burst(ledger) {
+            self.backlog_time = self.backlog_time.max(BUSY_AFTER);
         }
         match first_result {
             Some(Disposition::Retry(delay)) if !delay.is_zero() => {

@@ -5,7 +5,9 @@
 
 use std::time::Duration;
 
-use super::measure::{BATCHES, FIRST_HEALTHY_KEY, FailingKeys, Handlers, Keys, Shards, is_healthy, world};
+use super::measure::{
+    BATCHES, Bytes, FIRST_HEALTHY_KEY, FailingKeys, Handlers, Keys, Shards, is_healthy, world,
+};
 use super::workload::{EpochLimits, Message, Setup, millis, seconds};
 use crate::model::retry::{AttemptEnd, RetryPolicy};
 
@@ -90,6 +92,16 @@ fn wait_beside_busy_keys(setup: Setup, Keys(keys): Keys, MessagesPerKey(messages
     let busy_calls = world.calls_with(|message| !is_healthy(message));
     let handled: usize = busy_calls.map(|call| call.numbers.len()).sum();
     assert!(handled < keys * messages_per_key, "the backlog has ended too soon to prove anything");
+}
+
+/// One key gets 10,000 messages of 20 ms at once, and the healthy keys are in its shard.
+fn wait_beside_a_burst(setup: Setup, Bytes(size): Bytes) {
+    let end = seconds(1);
+    let burst = (0..10_000).map(|_| Message { size, ..Message::new(0, millis(20)) });
+    let healthy = healthy_traffic(Keys(30), millis(17), end).map(|message| Message { route: 0, ..message });
+    let mut world = world(setup, burst.chain(healthy));
+    let row = world.measure(&format!("a burst of {size} bytes each"), Duration::ZERO..end, is_healthy);
+    assert!(row.wait <= millis(100), "{:?}", row.wait);
 }
 
 fn keep_up_beside_a_busy_key(setup: Setup, Keys(healthy_keys): Keys, busy_call: Duration) {
@@ -182,6 +194,14 @@ pub(super) fn other_keys_pass_many_busy_ones() {
     assert!(row.first_wait <= millis(1_500) && row.wait <= millis(20));
 
     wait_beside_busy_keys(setup(Shards(12), Handlers(1)), Keys(8), MessagesPerKey(500));
+}
+
+#[test]
+pub(super) fn other_keys_pass_a_burst_from_its_start() {
+    // Redis is close, so that reading past the burst takes less time than the limit.
+    let nearby = |shards| Setup { round_trip: Duration::from_micros(100), ..setup(shards, Handlers(16)) };
+    wait_beside_a_burst(nearby(Shards(12)), Bytes(700));
+    wait_beside_a_burst(nearby(Shards(256)), Bytes(400));
 }
 
 #[test]

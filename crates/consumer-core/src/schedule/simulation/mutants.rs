@@ -32,11 +32,12 @@ fn random_schedules_catch_broken_rules() {
 
 #[test]
 fn scenarios_catch_unfair_turns() {
-    let scenarios: [(Mutant, fn()); 21] = [
+    let scenarios: [(Mutant, fn()); 22] = [
         (Mutant::CountCalls, isolation::key_that_fails_once_catches_up_beside_keys_that_time_out),
         (Mutant::RetriesTakeAllHandlers, isolation::keys_that_time_out_leave_handlers_for_the_others),
         (Mutant::MixRetries, isolation::retry_shares_no_batch_with_keys_that_time_out),
         (Mutant::NeverBusy, isolation::other_keys_pass_many_busy_ones),
+        (Mutant::WaitUntilBusy, isolation::other_keys_pass_a_burst_from_its_start),
         (Mutant::ForgetBacklogTime, isolation::other_keys_pass_more_busy_ones_than_a_read_has_messages),
         (Mutant::EqualLanes, isolation::other_keys_keep_up_beside_a_busy_one_on_one_handler),
         (Mutant::FairQueueAlone, isolation::key_that_fails_once_catches_up_beside_busy_keys),
