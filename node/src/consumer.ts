@@ -13,20 +13,12 @@ import { type Outcome, type Receiver, Sidecar } from "./sidecar.js";
 import { stopOnSignals } from "./signals.js";
 import { startProcessSpan } from "./tracing.js";
 import type { Health } from "./types.js";
-import {
-  checkHandler,
-  checkResult,
-  type Finishing,
-  type Suspect,
-  UnfinishedWorkError,
-} from "./unfinished.js";
+import { checkHandler, checkResult, type Finishing, type Suspect } from "./unfinished.js";
 
 export const DEFAULT_MAX_MESSAGES = 100;
 const MAX_ERROR_LENGTH = 4_096;
 /** How often a key looks whether a handler of a former sidecar has returned. */
 const ORPHAN_CHECK_MS = 500;
-/** The outcome of a stopping consumer's call that must count neither as done nor as failed. */
-const LEFT_FOR_NEXT_CONSUMER: Outcome = { declined: 0 };
 
 /** The call of a handler that the running code belongs to. Work that it has started can outlive it. */
 const currentCall = new AsyncLocalStorage<{ consumer: object; hasEnded: boolean }>();
@@ -34,7 +26,7 @@ const currentCall = new AsyncLocalStorage<{ consumer: object; hasEnded: boolean 
 /**
  * Returning acknowledges the message. Throwing is a failure; see also `Permanent` and `Declined`.
  *
- * A returned promise is awaited. {@link Consumer.run} refuses a result that is unfinished work.
+ * A returned promise is awaited. A result that is unfinished work is a failure; see {@link Consumer.run}.
  */
 export type Handler<T = unknown> = (message: Message<T>) => unknown;
 
@@ -84,7 +76,6 @@ export class Consumer<T = unknown> implements AsyncDisposable {
   #client: { sidecar: Sidecar; id: number } | undefined;
   #running: Promise<StopReport> | undefined;
   #isStopping = false;
-  #refusal: UnfinishedWorkError | undefined;
 
   /** Does not connect. {@link run} checks the arguments, and reads the environment. */
   constructor(stream: string, group: string, options: ConsumerOptions = {}) {
@@ -98,11 +89,12 @@ export class Consumer<T = unknown> implements AsyncDisposable {
    *
    * Once the consumer has joined, it outlasts outages of Redis and of the coordinators.
    *
+   * A message fails as if the handler had thrown if the result is unfinished work: an Observable, a generator or
+   * another iterator, an async function or an array of them, or an array, `Set` or `Map` that holds an
+   * Observable, an iterator or a promise.
+   *
    * @throws `ConfigError` for an invalid option, `StartError` if the consumer is not ready after 10 s,
    * `RejectedError` if the coordinator rejects it, and `SidecarError` if the child process dies.
-   * `TypeError` if the handler returns unfinished work: an Observable, a generator or another iterator, an
-   * async function, or an array, `Set` or `Map` that holds one of those or a promise. Its message is not
-   * acknowledged, and does not count as failed.
    */
   async run<Result extends Suspect>(
     handler: Finishing<Message<T>, Result>,
@@ -206,7 +198,6 @@ export class Consumer<T = unknown> implements AsyncDisposable {
     try {
       const request = { id, group, batches, settings };
       const report = await sidecar.request<StopReport | null>("consume", request, receiver);
-      if (this.#refusal) throw this.#refusal;
       return report ?? noShards;
     } finally {
       this.#client = undefined;
@@ -225,7 +216,6 @@ export class Consumer<T = unknown> implements AsyncDisposable {
     handler: (handled: Handled) => unknown,
     handled: Handled,
   ): Outcome | Promise<Outcome> {
-    if (this.#refusal) return LEFT_FOR_NEXT_CONSUMER;
     const messages: Message<T>[] = Array.isArray(handled) ? [...handled] : [handled];
     const endCall = beginCall(
       sidecar,
@@ -239,12 +229,6 @@ export class Consumer<T = unknown> implements AsyncDisposable {
         checkResult(await currentCall.run(call, handler, handled));
         return "done";
       } catch (error) {
-        if (error instanceof UnfinishedWorkError) {
-          span.fail(error);
-          this.#refusal ??= error;
-          this.stop();
-          return LEFT_FOR_NEXT_CONSUMER;
-        }
         const outcome = outcomeOf(error);
         if ("declined" in outcome) return outcome;
         const { signal } = messages[0]!;

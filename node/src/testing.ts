@@ -19,7 +19,13 @@ import {
 } from "./settings.js";
 import { Sidecar } from "./sidecar.js";
 import type { Duration } from "./types.js";
-import { checkHandler, checkResult, type Finishing, type Suspect } from "./unfinished.js";
+import {
+  checkHandler,
+  checkResult,
+  type Finishing,
+  type Suspect,
+  UnfinishedWorkError,
+} from "./unfinished.js";
 
 const PROPERTIES = [
   "signal",
@@ -206,7 +212,11 @@ class Stream<T = unknown> {
     return this.#producer.publish(key, data, options);
   }
 
-  /** Runs a new consumer until {@link isConsumed}. At the `timeout` (10 s), it names the waiting keys. */
+  /**
+   * Runs a new consumer until {@link isConsumed}. At the `timeout` (10 s), it names the waiting keys.
+   *
+   * It throws a `TypeError` at once if the handler returns unfinished work.
+   */
   async consume<Result extends Suspect>(
     handler: Finishing<Message<T>, Result>,
     options: ConsumeOptions = {},
@@ -275,6 +285,7 @@ class Stream<T = unknown> {
     const consumer = this.consumer(consumerOptions);
     const repeater = new Repeater<T>();
     let failure: unknown;
+    let refusal: UnfinishedWorkError | undefined;
     const checked: BatchHandler<T> = async (messages) => checkResult(await handler(messages));
     const handle: BatchHandler<T> = async (messages) => {
       try {
@@ -283,9 +294,10 @@ class Stream<T = unknown> {
         if (repeat) await repeater.repeat(messages, maxMessages, checked);
       } catch (error) {
         if (!(error instanceof Declined)) failure = error;
+        if (error instanceof UnfinishedWorkError) refusal ??= error;
         throw error;
       } finally {
-        if (repeater.error) consumer.stop();
+        if (refusal || repeater.error) consumer.stop();
       }
     };
     const stopped = run(consumer, handle).then(() => `the consumer of stream ${this.name} has stopped early`);
@@ -293,6 +305,7 @@ class Stream<T = unknown> {
       consumer.close(),
     );
     await stopped;
+    if (refusal) throw refusal;
     if (repeater.error) throw repeater.error;
     if (timeoutText === null) return;
     if (failure === undefined) throw new RscError(timeoutText);

@@ -3,7 +3,7 @@
 
 import { types } from "node:util";
 
-/** A handler's result shows that its work has not finished. No retry can help, so it ends the consumer. */
+/** A handler's result shows that its work may not have finished. */
 export class UnfinishedWorkError extends TypeError {}
 
 type Method = (...parts: never[]) => unknown;
@@ -56,25 +56,36 @@ export function checkHandler(handler: unknown): void {
  */
 export function checkResult(result: unknown): void {
   if (!isObject(result) || acceptedCollections.has(result)) return;
-  // Other functions are ordinary results, such as a model class or a function that unsubscribes.
-  if (typeof result === "function" && types.isAsyncFunction(result)) {
-    throw new UnfinishedWorkError("the handler returned an async function; call it, and await it");
-  }
-  let problem: string | undefined;
+  let problem = describeUncalled(result);
   const values = new Set([result]);
   for (const value of values) {
-    if (isCollection(value)) {
-      for (const item of value.values()) if (isObject(item)) values.add(item);
+    try {
+      if (isCollection(value)) {
+        for (const item of value.values()) if (isObject(item)) values.add(item);
+      }
+      // One message must not end the process, as an unhandled rejection would.
+      if (types.isPromise(value)) value.catch(() => {});
+      const work = workOf(value);
+      if (!work) continue;
+      const returned = value === result ? work.name : `a collection that holds ${work.name}`;
+      problem ??= `the handler returned ${returned}, so its work may not have run; ${work.hint}`;
+    } catch {
+      // A value that cannot be inspected, such as a revoked proxy, shows no unfinished work.
     }
-    // Its rejection would end the process before `run` could report the reason.
-    if (types.isPromise(value)) value.catch(() => {});
-    const work = workOf(value);
-    if (!work) continue;
-    const returned = value === result ? work.name : `a collection that holds ${work.name}`;
-    problem ??= `the handler returned ${returned}, so its work may not have run; ${work.hint}`;
   }
   if (problem) throw new UnfinishedWorkError(problem);
   if (types.isMap(result) || types.isSet(result)) acceptedCollections.add(result);
+}
+
+/** Other functions are ordinary results, such as a model class, and so is a `Map` of async callbacks. */
+function describeUncalled(result: object): string | undefined {
+  if (types.isAsyncFunction(result)) return "the handler returned an async function; call it, and await it";
+  try {
+    if (!Array.isArray(result) || !result.some(types.isAsyncFunction)) return undefined;
+  } catch {
+    return undefined;
+  }
+  return "the handler returned an array that holds an async function; call each one, and await it";
 }
 
 /** Describes the unfinished work that `value` stands for, if any. */

@@ -26,10 +26,15 @@ async function save(_: unknown) {}
 function* generate() {}
 async function* generateAsync() {}
 
-test("a handler that returns unfinished work ends the run, and its message has not failed", async () => {
+function uninspectable(): object {
+  const { proxy, revoke } = Proxy.revocable({}, {});
+  revoke();
+  return proxy;
+}
+
+test("a result that is unfinished work fails its message, and other keys go on", async () => {
   await using deployment = await Deployment.start();
-  const orders = await deployment.createStream("orders", "billing", { shards: 1 });
-  await orders.publish("a", 1);
+  const orders = await deployment.createStream<number>("orders", "billing", { shards: 1 });
   const cases: [Handler, RegExp][] = [
     [() => new Observable(), /returned an Observable/],
     [async () => ({ subscribe() {}, "@@observable"() {} }), /returned an Observable/],
@@ -37,27 +42,30 @@ test("a handler that returns unfinished work ends the run, and its message has n
     [() => generate(), /returned a generator/],
     [() => generateAsync(), /returned a generator/],
     [() => save, /returned an async function/],
+    [() => [undefined, save], /array that holds an async function/],
+    [() => [uninspectable(), save(1)], /holds a promise/],
     [() => [undefined, Promise.reject(new Error("unhandled"))], /holds a promise/],
     [() => [[{ then() {} }]], /holds a promise/],
     [() => new Map([["a", new Set([new Observable()])]]), /holds an Observable/],
   ];
-  for (const [handler, message] of cases) {
-    await assert.rejects(orders.consumer().run(handler, NO_SIGNALS), { name: "TypeError", message });
+  for (const index of cases.keys()) await orders.publish(index, index);
+  await orders.publish("healthy", cases.length);
+  const consumer = orders.consumer({ maxDeliveries: 2, logger: { warn() {}, error() {} } });
+  const handle: Handler<number> = (message) => cases[message.data]?.[0](message);
+  await Promise.race([consumer.run(handle, NO_SIGNALS), orders.waitUntilConsumed("60s")]);
+  const deadLetters = await orders.deadLetters();
+  assert.equal(deadLetters.length, cases.length);
+  for (const { data, deliveryCount, lastError } of deadLetters) {
+    assert.match(lastError!, cases[data]![1]);
+    assert.equal(deliveryCount, 2);
   }
-  const lastErrors: unknown[] = [];
-  await orders.consume(({ lastError }) => lastErrors.push(lastError), { timeout: "60s" });
-  assert.deepEqual(lastErrors, [null]);
 });
 
-test("each method refuses unfinished work, both when it compiles and when it runs", async () => {
+test("unfinished work does not compile, and fails the test helpers", async () => {
   await using deployment = await Deployment.start();
   const orders = await deployment.createStream("orders");
   await orders.publish("a", 1);
   const calls = [
-    // @ts-expect-error
-    () => orders.consumer().run(async ({ key }) => key === "a" && new Observable(), NO_SIGNALS),
-    // @ts-expect-error
-    () => orders.consumer().runBatches((messages) => messages.map(save), NO_SIGNALS),
     // @ts-expect-error
     () => orders.consume(() => new Observable(), { repeat: true, timeout: "60s" }),
     // @ts-expect-error
@@ -69,7 +77,17 @@ test("each method refuses unfinished work, both when it compiles and when it run
   // @ts-expect-error
   await assert.rejects(orders.consume(generateAsync), /must not be a generator function/);
   assert.equal(await orders.isConsumed(), false);
+  const returnsPromises: Handler = () => [save(1)];
+  await assert.rejects(orders.consume(returnsPromises, { maxDeliveries: 1 }), /holds a promise/);
 });
+
+/** It only has to fail to compile. */
+export function runUnfinishedHandlers(consumer: Consumer) {
+  // @ts-expect-error
+  void consumer.run(async ({ key }) => key === "a" && new Observable());
+  // @ts-expect-error
+  void consumer.runBatches((messages) => messages.map(save));
+}
 
 /** It only has to compile. */
 export function runOrdinaryHandlers<T, Row>(consumer: Consumer<T>, query: (data: T) => Promise<Row>) {
@@ -93,6 +111,7 @@ test("ordinary results are acknowledged", async () => {
     new Map([["callback", save]]),
     { closed: true, unsubscribe() {} },
     cycle,
+    [uninspectable()],
     // A query builder, the cursor of a query, and a logger such as winston.
     { then: (resolve: () => void) => resolve() },
     { next() {}, [Symbol.asyncIterator]: generateAsync },
