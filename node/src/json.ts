@@ -27,7 +27,7 @@ interface Place {
 }
 
 /**
- * Like `JSON.stringify`, but writes a `bigint` as a number.
+ * Like `JSON.stringify`, but writes a `bigint` as a number, and a `Uint8Array` as it writes a `Buffer`.
  *
  * Throws a `TypeError` that names the first property whose value JSON would lose.
  */
@@ -38,6 +38,7 @@ export function stringify(data: unknown): string | undefined {
   function replace(this: Holder, name: string, item: unknown): unknown {
     if (isPlainPrimitive(item)) return item;
     if (typeof item === "bigint") return `${MARK}${item}`;
+    if (types.isUint8Array(item)) return Buffer.from(item).toJSON();
     const place = { holder: this, name, item };
     const kind = lostKindAt(place);
     if (kind) throw new TypeError(`${pathOf(place, objects)} is ${kind}, which JSON cannot store`);
@@ -53,7 +54,7 @@ function isPlain(value: unknown, depth: number): boolean {
   if (value === null || isPlainPrimitive(value)) return true;
   if (typeof value !== "object" || depth === 0) return false;
   if (value.constructor === Date) return !Number.isNaN((value as Date).getTime());
-  if ("toJSON" in value) return false;
+  if ("toJSON" in value || ArrayBuffer.isView(value)) return false;
   if (Array.isArray(value)) return value.every((item) => isPlain(item, depth - 1));
   const names = Object.keys(value);
   // A literal with methods fails below, so only an empty one needs the costlier check.

@@ -1,4 +1,4 @@
-/** A number with the unit `ms`, `s`, `m`, `h` or `d`, such as `"250ms"`, `"1.5s"` or `"1h"`. */
+/** Numbers with units, as the `rsc` command takes them, such as `"250ms"`, `"1.5s"`, `"1h 30m"` or `"2 days"`. */
 export type Duration = string;
 
 /** The state of a client, for a readiness probe: a wrong setting fails it, and a later outage does not. */
@@ -21,11 +21,35 @@ export interface Logger {
   error(...parts: any[]): unknown;
 }
 
-const UNITS: Record<string, number> = { ms: 1, s: 1e3, m: 60e3, min: 60e3, h: 3_600e3, d: 86_400e3 };
+const DAY = 86_400e3;
+/** The milliseconds and the names of each unit of the `humantime` crate, with which Rust reads durations. */
+const UNIT_NAMES: [number, string[]][] = [
+  [1e-6, ["ns", "nsec", "nanos"]],
+  [1e-3, ["us", "µs", "usec"]],
+  [1, ["ms", "msec", "millis"]],
+  [1e3, ["s", "sec", "secs", "second", "seconds"]],
+  [60e3, ["m", "min", "mins", "minute", "minutes"]],
+  [3_600e3, ["h", "hr", "hrs", "hour", "hours"]],
+  [DAY, ["d", "day", "days"]],
+  [7 * DAY, ["w", "wk", "wks", "week", "weeks"]],
+  [2_630_016e3, ["M", "month", "months"]],
+  [365.25 * DAY, ["y", "yr", "yrs", "year", "years"]],
+];
+const UNITS = new Map(UNIT_NAMES.flatMap(([length, names]) => names.map((name) => [name, length] as const)));
+/** A number and its unit. JavaScript prints very small and very large numbers with an exponent. */
+const PART = /(\d[\d\s]*(?:\.\s*\d[\d\s]*)?(?:e[+-]\d+\s*)?)([a-zA-Zµ]+)\s*/gy;
 
 /** Returns whole milliseconds, rounded up, or `undefined` if `value` is not a {@link Duration}. */
 export function parseDuration(value: unknown): number | undefined {
-  const match = typeof value === "string" && /^(\d+(?:\.\d+)?(?:e[+-]\d+)?) ?(ms|s|m|min|h|d)$/.exec(value);
-  if (!match) return undefined;
-  return Math.min(Math.ceil(Number(match[1]) * UNITS[match[2]!]!), Number.MAX_SAFE_INTEGER);
+  if (typeof value !== "string") return undefined;
+  if (value === "0") return 0;
+  const text = value.trim();
+  if (text === "" || text.replace(PART, "") !== "") return undefined;
+  let milliseconds = 0;
+  for (const [, number, name] of text.matchAll(PART)) {
+    const unit = UNITS.get(name!);
+    if (unit === undefined) return undefined;
+    milliseconds += Number(number!.replace(/\s/g, "")) * unit;
+  }
+  return Math.min(Math.ceil(milliseconds), Number.MAX_SAFE_INTEGER);
 }

@@ -5,7 +5,7 @@ import { PassThrough, Readable } from "node:stream";
 import { test } from "node:test";
 import { runInNewContext } from "node:vm";
 
-import { Consumer, type Handler, type Message } from "redis-stream-coordinator";
+import { Consumer, Declined, type Handler, type Message } from "redis-stream-coordinator";
 import { createMessage, Deployment } from "redis-stream-coordinator/testing";
 
 const NO_SIGNALS = { handleSignals: false };
@@ -192,6 +192,33 @@ test("other data is stored as JSON.stringify writes it", () => {
   const cycle: unknown[] = [];
   cycle.push(cycle, cycle);
   assert.throws(() => createMessage({ key: "a", data: cycle }), /^TypeError: .*circular/);
+});
+
+test("a Uint8Array is stored as a Buffer is", () => {
+  const expected = JSON.stringify({ bytes: Buffer.from([1, 2]) });
+  for (const bytes of [Uint8Array.of(0, 1, 2).subarray(1), runInNewContext("Uint8Array.of(1, 2)")]) {
+    assert.equal(createMessage({ key: "a", data: { bytes } }).text("data"), expected);
+  }
+});
+
+test("a duration is what the rsc command accepts", () => {
+  const cases = {
+    "1h 30m": 5_400_000,
+    "1h30m": 5_400_000,
+    " 2 days 1.5sec ": 172_801_500,
+    "1w": 604_800_000,
+    "1M": 2_630_016_000,
+    "1 000ms": 1_000,
+    "1500us": 2,
+    "1e+3ms": 1_000,
+    "0": 0,
+  };
+  for (const [text, milliseconds] of Object.entries(cases)) {
+    assert.equal(new Declined(text).delayMs, milliseconds, text);
+  }
+  for (const text of ["", " ", "30", "1h 30", "h", "-1s", "1.s", "1H", "1h, 30m", "1m s", "1constructor"]) {
+    assert.throws(() => new Declined(text), { name: "ConfigError" }, text);
+  }
 });
 
 test("a publish refuses arguments from which it would take nothing", async () => {
