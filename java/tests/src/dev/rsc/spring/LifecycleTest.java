@@ -221,6 +221,24 @@ class LifecycleTest {
     }
 
     @Test
+    void durationsOfTheCommandAreAccepted() {
+        var application = withoutServers.withUserConfiguration(Billing.class);
+        application.withPropertyValues(
+                "rsc.consumer.retry-for=${limit}",
+                "limit=1h 30m",
+                "rsc.producer.publish-timeout=1.5 seconds",
+                "rsc.redis.url=redis://127.0.0.1:1",
+                "rsc.redis.connect-timeout=1s 500ms").run(context -> {
+            assertThat(context.getBean(ConsumerProperties.class).retryFor()).hasMinutes(90);
+            assertThat(context.getBean(RscProperties.class).producer().publishTimeout()).hasMillis(1_500);
+        });
+        for (var invalid : List.of("1h 30", "1h 30M", "soon")) {
+            application.withPropertyValues("rsc.consumer.retry-for=" + invalid)
+                    .run(context -> assertThat(context).getFailure().hasStackTraceContaining("retry-for"));
+        }
+    }
+
+    @Test
     void listenerWhoseSharedRulesCommitAfterAFailureIsRefused() {
         var interceptor = new TransactionInterceptor();
         interceptor.setTransactionAttributeSource(new MatchAlwaysTransactionAttributeSource());

@@ -77,7 +77,8 @@ final class ConfiguredServers implements Servers {
 
     private Optional<RedisSettings> redis() {
         var usesVariables = areVariablesFirst("rsc.redis.url");
-        var fromVariables = variables.bindOrCreate("rsc.redis", RedisProperties.class);
+        var durations = new RscDurations(BindHandler.DEFAULT, environment);
+        var fromVariables = variables.bindOrCreate("rsc.redis", Bindable.of(RedisProperties.class), durations);
         var fromProperties = bindRedisStrictly();
         var used = usesVariables ? fromVariables : fromProperties;
         var other = usesVariables ? fromProperties : fromVariables;
@@ -100,7 +101,7 @@ final class ConfiguredServers implements Servers {
     /** A misspelled TLS setting must not be ignored. Boot's own report would print the value of a password. */
     private RedisProperties bindRedisStrictly() {
         try {
-            var strict = new NoUnboundElementsBindHandler(BindHandler.DEFAULT);
+            var strict = new RscDurations(new NoUnboundElementsBindHandler(BindHandler.DEFAULT), environment);
             return properties.bindOrCreate("rsc.redis", Bindable.of(RedisProperties.class), strict);
         } catch (BindException error) {
             if (error.getCause() instanceof UnboundConfigurationPropertiesException unknown) {

@@ -181,7 +181,8 @@ final class Listener {
         ConfigurationPropertySources.get(environment).forEach(sources::add);
         var binder = new Binder(sources, new PropertySourcesPlaceholdersResolver(environment));
         var target = Bindable.of(ConsumerProperties.class);
-        return binder.bindOrCreate(ConsumerProperties.PREFIX, target, new RequireUnits(environment));
+        var handler = new RscDurations(new RequireUnits(environment), environment);
+        return binder.bindOrCreate(ConsumerProperties.PREFIX, target, handler);
     }
 
     /** Spring takes a bare number for milliseconds, so {@code retry-for=3600} would give up after 3.6 s. */

@@ -9,6 +9,7 @@ import org.springframework.boot.LazyInitializationExcludeFilter;
 import org.springframework.boot.autoconfigure.AutoConfiguration;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnClass;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnMissingBean;
+import org.springframework.boot.context.properties.ConfigurationPropertiesBindHandlerAdvisor;
 import org.springframework.boot.context.properties.EnableConfigurationProperties;
 import org.springframework.context.ApplicationContext;
 import org.springframework.context.ConfigurableApplicationContext;
@@ -18,6 +19,7 @@ import org.springframework.context.annotation.ConditionContext;
 import org.springframework.context.annotation.Conditional;
 import org.springframework.context.annotation.Configuration;
 import org.springframework.core.env.ConfigurableEnvironment;
+import org.springframework.core.env.Environment;
 import org.springframework.core.type.AnnotatedTypeMetadata;
 
 /** Provides {@link RscTemplate}, and runs the methods with {@link RscListener}. */
@@ -28,6 +30,11 @@ public class RscAutoConfiguration {
     @ConditionalOnMissingBean
     Codec rscCodec(ApplicationContext context) {
         return JacksonCodecs.choose(context);
+    }
+
+    @Bean
+    static ConfigurationPropertiesBindHandlerAdvisor rscDurations(Environment environment) {
+        return handler -> new RscDurations(handler, environment);
     }
 
     @Bean
