@@ -15,7 +15,6 @@ from . import _checks as check
 from ._checks import Duration, Path
 from ._client import Client
 from ._message import Delivery, Shard, caller, describe, fail, is_crash, pulled
-from ._results import UnrunnableError
 from ._settings import Credentials, RedisSettings, Urls, connection, hiding_secrets, native_options
 from ._tracing import GroupName
 from .errors import ClosedError, ConfigError, Declined, ForkError
@@ -332,7 +331,7 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
 
     def _on_error(self, batch: _native.Batch, error: BaseException) -> None:
         """Settles the batch of a handler that raised `error`."""
-        if isinstance(error, UnrunnableError | SystemExit | KeyboardInterrupt):
+        if isinstance(error, SystemExit | KeyboardInterrupt):
             self._fatal = self._fatal or error
             if isinstance(error, SystemExit) and is_crash(error):
                 # This precedes the stop, after which no attempt counts as a crash.

@@ -53,6 +53,9 @@ class Consumer(BaseConsumer[None]):
         Returning acknowledges the message, and raising has it retried. A handler is never
         interrupted. If `message.is_current` becomes false, it should raise an exception.
 
+        A message also fails if the handler returns work instead of doing it: a coroutine, a future
+        or a lazy iterator, or a collection with one.
+
         A handler that exceeds `handler_timeout` is overdue: it blocks its key until it returns, and
         a new thread takes its place.
 
@@ -69,8 +72,6 @@ class Consumer(BaseConsumer[None]):
 
         Raises:
             ConfigError: The consumer is already running another handler.
-            TypeError: The handler has returned work instead of doing it: a coroutine, a future or a
-                lazy iterator, or a collection with one. Its messages are not acknowledged.
             StartError: See `start`.
             RejectedError: The coordinator permanently rejected the consumer.
             Error: A background task of the consumer has failed.

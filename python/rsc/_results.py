@@ -2,6 +2,7 @@
 
 import asyncio
 import concurrent.futures
+import contextlib
 import enum
 import functools
 import types
@@ -35,21 +36,22 @@ def check_result(result: object, *, is_async: bool) -> None:
     """Raises `UnrunnableError` if `result` is or contains work that may not have been done.
 
     A finished future counts too. It can hide a failure, and the next one may not have finished.
+    A value that cannot be inspected passes.
     """
     error = None
     values = [result]
     for value in values:
         value_type: type = type(value)
-        kind = _kind_of(value_type, is_async)
-        if kind is _Kind.RESULT:
-            continue
-        if kind is _Kind.COLLECTION:
-            if room := _MAX_INSPECTED_VALUES - len(values):
+        try:
+            kind = _kind_of(value_type, is_async)
+            if kind is _Kind.COLLECTION and (room := _MAX_INSPECTED_VALUES - len(values)):
                 values += _items(value)[:room]
+        except Exception:
             continue
-        if isinstance(value, types.CoroutineType):
-            # Otherwise Python warns of each one that it was never awaited.
-            value.close()
+        if kind is _Kind.RESULT or kind is _Kind.COLLECTION:
+            continue
+        if value_type is types.CoroutineType:
+            _close(value)
         found = value_type.__name__
         if value is not result:
             found = f"{type(result).__name__} with {found}"
@@ -71,10 +73,21 @@ def _kind_of(value_type: type, is_async: bool) -> _Kind:
         return _Kind.POOL_FUTURE
     if issubclass(value_type, _LAZY_TYPES) or value_type.__module__ == "itertools":
         return _Kind.LAZY
+    # From Python 3.13 on, `asyncio.as_completed` returns no generator, but a class of its module.
+    if value_type.__module__ == "asyncio.tasks":
+        return _Kind.LAZY
     return _Kind.COLLECTION if issubclass(value_type, _COLLECTION_TYPES) else _Kind.RESULT
 
 
 def _items(collection: Any) -> list[object]:
     """Returns a copy, because another handler may be changing a shared collection."""
-    # Futures are often the keys.
-    return [*collection, *collection.values()] if isinstance(collection, dict) else [*collection]
+    if isinstance(collection, dict):
+        # Futures are often the keys. In a subclass, an item can hide the method `values`.
+        return [*dict.keys(collection), *dict.values(collection)]
+    return [*collection]
+
+
+def _close(coroutine: Any) -> None:
+    """Keeps Python from warning that the coroutine was never awaited."""
+    with contextlib.suppress(Exception):
+        coroutine.close()

@@ -11,7 +11,7 @@ import json
 import os
 import urllib.error
 import urllib.request
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Self, TypeVar
 from urllib.parse import quote
@@ -29,6 +29,7 @@ from ._message import Message, describe, received
 from ._processes import find_program, run_servers
 from ._producer import AsyncProducer, Producer, Published
 from ._repeats import Repeater
+from ._results import UnrunnableError
 from ._tracing import GroupName
 from .errors import RejectedError
 
@@ -218,6 +219,7 @@ class Stream:
 
         Raises:
             TimeoutError: As in `wait_until_consumed`.
+            TypeError: The handler has returned work instead of doing it.
         """
         if inspect.iscoroutinefunction(handler):
             raise TypeError("handler is an async function; use async_consume")
@@ -227,7 +229,8 @@ class Stream:
             if check.instance("repeat", repeat, bool):
                 handler = repeater.handle
             consumed = pool.submit(self._stop_when_consumed, consumer, timeout)
-            consumer._run(handler, plan, signals=False)
+            with _ending_at_unfinished_work(consumer):
+                consumer._run(handler, plan, signals=False)
             _raise_if_error(repeater.error or consumed.result())
 
     async def async_consume(
@@ -248,7 +251,8 @@ class Stream:
                 handler = repeater.handle_async
             loop = asyncio.get_running_loop()
             consumed = loop.run_in_executor(None, self._stop_when_consumed, consumer, timeout)
-            await consumer._run(handler, plan, signals=False)
+            with _ending_at_unfinished_work(consumer):
+                await consumer._run(handler, plan, signals=False)
             _raise_if_error(repeater.error or await consumed)
 
     def is_consumed(self) -> bool:
@@ -321,6 +325,25 @@ class Stream:
         error.add_note("hint: a failing message is retried until retry_for has passed")
         error.__cause__ = cause
         return error
+
+
+@contextlib.contextmanager
+def _ending_at_unfinished_work(consumer: BaseConsumer[Any]) -> Iterator[None]:
+    """Stops the consumer and raises if its handler returns work, which a retry could hide."""
+    refusals: list[UnrunnableError] = []
+
+    def observe(name: GroupName, error: BaseException) -> None:
+        if name == consumer._group_name and isinstance(error, UnrunnableError):
+            refusals.append(error)
+            consumer.stop()
+
+    error_observers.append(observe)
+    try:
+        yield
+    finally:
+        error_observers.remove(observe)
+    if refusals:
+        raise refusals[0]
 
 
 def _raise_if_error(error: BaseException | None) -> None:

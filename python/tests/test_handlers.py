@@ -293,18 +293,12 @@ def finished_future(_: object = None) -> concurrent.futures.Future[None]:
         ("consumer", coroutine_function),
         ("consumer", functools.partial(coroutine_function)),
         ("consumer", AsyncCallable()),
-        ("consumer", lambda message: coroutine_function(message)),
         ("consumer", generator_function),
         ("consumer", "not callable"),
-        ("async_consumer", lambda message: generator_function(message)),
-        ("async_consumer", forgets_await),
-        ("async_consumer", returns_task),
-        ("async_consumer", finished_future),
         ("async_consumer", generator_function),
-        ("consumer", finished_future),
     ],
 )
-def test_never_acknowledges_a_handler_that_did_not_run(
+def test_refuses_a_handler_that_cannot_run(
     stream: Stream, api: str, handler: object, caplog: pytest.LogCaptureFixture
 ) -> None:
     stream.publish("a")
@@ -313,6 +307,59 @@ def test_never_acknowledges_a_handler_that_did_not_run(
     assert not stream.is_consumed()
     [error] = [record for record in caplog.records if record.levelno == logging.ERROR]
     assert vars(error)["rsc_fields"]["stream"] == stream.name and "handler" in error.getMessage()
+
+
+@pytest.mark.parametrize(
+    ("api", "handler"),
+    [
+        ("consumer", lambda message: coroutine_function(message)),
+        ("consumer", finished_future),
+        ("async_consumer", lambda message: generator_function(message)),
+        ("async_consumer", forgets_await),
+        ("async_consumer", returns_task),
+        ("async_consumer", finished_future),
+    ],
+)
+def test_unfinished_work_fails_only_its_message(
+    stream: Stream, api: str, handler: Callable[[rsc.Message], object]
+) -> None:
+    calls: list[str | None] = []
+
+    def handle(message: rsc.Message) -> object:
+        calls.append(message.key)
+        return handler(message) if message.key == "a" else None
+
+    stream.publish("ab")
+    with running(getattr(stream, api)(max_deliveries=2), handle) as run:
+        wait_until(stream.is_consumed)
+        assert not run.done()
+    [letter] = stream.dead_letters()
+    assert b"a handler or callback returned" in b" ".join(letter.values())
+    assert calls.count("a") == 2 and calls.count("b") == 1
+
+
+def test_recognizes_as_completed() -> None:
+    async def main() -> None:
+        with pytest.raises(TypeError, match="for loop"):
+            check_result(asyncio.as_completed([]), is_async=True)
+
+    asyncio.run(main())
+
+
+def test_checks_the_values_beside_one_that_it_cannot_inspect() -> None:
+    class Attributes(dict[str, object]):
+        def __init__(self, **items: object) -> None:
+            super().__init__(items)
+            self.__dict__ = self
+
+    class Unreadable(list[object]):
+        def __iter__(self) -> Iterator[object]:
+            raise RuntimeError("the session is closed")
+
+    check_result([Attributes(values=[1], keys=2), Unreadable()], is_async=False)
+    for result in Attributes(values=finished_future()), [Unreadable(), finished_future()]:
+        with pytest.raises(TypeError, match="with Future"):
+            check_result(result, is_async=False)
 
 
 @pytest.mark.parametrize("is_async", [False, True])

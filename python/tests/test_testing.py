@@ -5,6 +5,7 @@ import os
 import re
 import sys
 from pathlib import Path
+from typing import Any
 
 import pytest
 from freezegun import freeze_time
@@ -114,6 +115,22 @@ def test_repeats_runs_of_each_key(deployment: Deployment, is_async: bool) -> Non
     else:
         stream.consume(handle, repeat=True, timeout=60)
     assert set(calls.values()) == {"A1 A2 B1 A3 B2 C1 A4 B3 C2 D1 B4 C3 D2 "}
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_fails_if_the_handler_returns_its_work(deployment: Deployment, is_async: bool) -> None:
+    stream = deployment.create_stream(f"lazy-{is_async}")
+    stream.publish("a", 0)
+
+    def handle(message: rsc.Message) -> Any:
+        return map(print, [message])
+
+    with pytest.raises(TypeError, match="returned map"):
+        if is_async:
+            asyncio.run(stream.async_consume(handle, timeout=60))
+        else:
+            # A dead letter would let the test pass.
+            stream.consume(handle, max_deliveries=1, timeout=60)
 
 
 def test_raises_the_failure_of_a_repeated_batch(deployment: Deployment) -> None:
