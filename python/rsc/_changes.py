@@ -1,6 +1,7 @@
 """Finds the parts of an application's data that would not be stored as they were given."""
 
 import dataclasses
+import functools
 import math
 import sys
 from collections import deque
@@ -36,10 +37,34 @@ def secret_types() -> tuple[type[Any], ...]:
     return tuple(getattr(pydantic, name) for name in names if hasattr(pydantic, name))
 
 
+# Only for code that has a pydantic object, so that pydantic has been imported.
+_cached_secret_types = functools.cache(secret_types)
+
+
+def may_have_other_masks(stored: object) -> bool:
+    """Returns whether `stored`, which pydantic has written, may have a mask other than `MASK`.
+
+    The mask of a false value, such as `Secret(0)`, is empty. A subclass can have any mask.
+    """
+    return "" in json_values(stored) or any(map(type.__subclasses__, _cached_secret_types()))
+
+
+def json_values(stored: object) -> list[Any]:
+    """Returns a JSON value and all the values in it."""
+    values: list[Any] = [stored]
+    for value in values:
+        if type(value) is dict:
+            values += value.values()
+        elif type(value) is list:
+            values += value
+    return values
+
+
 def check_secrets(given: object, stored: object) -> None:
     """Raises `MaskedSecretError` if `stored`, the JSON form of `given`, has more masks than it.
 
     A secret that is excluded or revealed adds no mask, and neither does a text of asterisks.
+    A serializer's own text, such as asterisks and a card's last digits, is no mask.
     """
     types = secret_types()
     secrets = [part for _, part in _walk(given) if isinstance(part, types)]
@@ -66,16 +91,13 @@ def _name(path: Path) -> str:
 
 
 def _paths_of_text(text: str, data: object) -> list[Path]:
-    return [path for path, part in _walk(data) if _has_text(part, text)]
+    return [path for path, part in _walk(data) if _is_text(part, text)]
 
 
-def _has_text(part: object, text: str) -> bool:
+def _is_text(part: object, text: str) -> bool:
     if isinstance(part, bytes):
         part = part.decode(errors="replace")
-    if not isinstance(part, str):
-        return False
-    # The mask of an empty secret is the empty string, which every string contains.
-    return text in part if text else not part
+    return isinstance(part, str) and part == text
 
 
 def _walk(data: object) -> Iterator[tuple[Path, object]]:

@@ -7,13 +7,13 @@ import dataclasses
 import enum
 import functools
 import json
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from datetime import date, time, timedelta
 from decimal import Decimal
 from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
-from . import _changes
+from . import _changes, _non_finite
 from ._aliases import AliasCheck
 from .errors import InvalidMessageError
 
@@ -32,8 +32,8 @@ class MismatchError(Exception):
 def _simplify(value: object) -> object:
     """Converts a value that `json` does not know. The result may contain further ones."""
     value_type: type = type(value)
-    if convert := _pydantic_converter(value_type):
-        return convert(value)
+    if serializer := getattr(value_type, "__pydantic_serializer__", None):
+        return _dump(value, serializer)
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
         return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
     match value:
@@ -52,33 +52,33 @@ def _simplify(value: object) -> object:
     raise TypeError(f"{type(value).__name__} has no JSON form")
 
 
+def _dump(value: object, declared: Any) -> object:
+    """Returns the JSON form of a pydantic model, dataclass or secret."""
+    value_type: type = type(value)
+    serializer = _serializer_that_keeps_nan(value_type, declared)
+    # Validation expects the aliases, and may reject computed fields.
+    stored = serializer.to_python(value, mode="json", by_alias=True, round_trip=True)
+    # `encode` notices only the usual mask.
+    if _changes.may_have_other_masks(stored):
+        _changes.check_secrets(value, stored)
+    return _non_finite.apply_settings(value, stored)
+
+
 @functools.lru_cache(maxsize=1024)
-def _pydantic_converter(value_type: Any) -> Callable[[object], object] | None:
-    """Returns the function that gives the JSON form of a pydantic model, dataclass or secret."""
-    declared = getattr(value_type, "__pydantic_serializer__", None)
-    if declared is None:
-        return None
-    try:
-        # By default, a serializer turns NaN in a field of type `Any` into null, so copy it as
-        # pickle does, with another setting. With `defer_build`, `declared` only forwards to it.
-        create, (schema, config, *others) = declared.to_python.__self__.__reduce__()
-        serializer = create(schema, {"ser_json_inf_nan": "constants", **(config or {})}, *others)
-        # `encode` notices only the usual mask, and a `Secret[T]` can have another.
-        is_secret = issubclass(value_type, _changes.secret_types())
-        may_have_other_masks = is_secret or "<function Secret." in repr(schema)
-    except (AttributeError, TypeError, ValueError):
-        # That is no public interface of pydantic, and a change to it must not stop all publishing.
-        serializer = declared
-        may_have_other_masks = True
+def _serializer_that_keeps_nan(value_type: Any, declared: Any) -> Any:
+    """Returns a serializer that does not turn NaN in a field of type `Any` into null.
 
-    def convert(value: object) -> object:
-        # Validation expects the aliases, and may reject computed fields.
-        stored = serializer.to_python(value, mode="json", by_alias=True, round_trip=True)
-        if may_have_other_masks:
-            _changes.check_secrets(value, stored)
-        return stored
+    `model_rebuild` replaces `declared`, the type's own serializer, so the cache follows it.
+    """
+    from pydantic_core import SchemaSerializer
 
-    return convert
+    schema = getattr(value_type, "__pydantic_core_schema__", None)
+    if schema is None:
+        return declared
+    settings = _non_finite.config_of(value_type).items()
+    config: Any = {name: value for name, value in settings if name.startswith("ser_json_")}
+    # With `defer_build`, the schema is a mapping that builds itself when it is read.
+    return SchemaSerializer(dict(schema), config | {"ser_json_inf_nan": "constants"})
 
 
 _encoder = json.JSONEncoder(
@@ -130,11 +130,12 @@ def parse(document: bytes, model: Any) -> Any:
     except ImportError as error:
         error.add_note("hint: Message.parse needs `pip install pydantic`; Message.data does not")
         raise
+    validator = getattr(model, "__pydantic_validator__", None)
     try:
-        adapter, aliases = _parser(model)
+        adapter, aliases = _parser(model, validator)
     except TypeError:
         # `Annotated` can make a type unhashable.
-        adapter, aliases = _parser.__wrapped__(model)
+        adapter, aliases = _parser.__wrapped__(model, validator)
     try:
         parsed = adapter.validate_json(document)
     except pydantic.ValidationError as error:
@@ -152,7 +153,8 @@ def parse(document: bytes, model: Any) -> Any:
 
 
 @functools.lru_cache(maxsize=256)
-def _parser(model: Any) -> "tuple[TypeAdapter[Any], AliasCheck]":
+def _parser(model: Any, _validator: Any) -> "tuple[TypeAdapter[Any], AliasCheck]":
+    """`model_rebuild` replaces the model's own validator, so the cache follows it."""
     from pydantic import TypeAdapter
 
     adapter = TypeAdapter(model)

@@ -4,6 +4,8 @@ import contextlib
 import enum
 import math
 import re
+import subprocess
+import sys
 import traceback
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, timedelta
@@ -125,7 +127,6 @@ Revealed = Annotated[
         (holding(SecretStr, SECRET), "held"),
         (holding(SecretStr, SECRET, defer_build=True), "held"),
         (holding(pydantic.SecretBytes, pydantic.SecretBytes(b"hunter2")), "held"),
-        (holding(pydantic.Secret[int], pydantic.Secret(0)), "held"),
         ([holding(Birthday, Birthday(date(2000, 1, 2)))], "0.held"),
         (holding(dict[str, list[int | SecretStr]], {"a": [1, SECRET]}), "held.a.1"),
         (holding(tuple[str, Revealed, SecretStr], (MASK, SECRET, SECRET)), "held.2"),
@@ -143,10 +144,63 @@ def test_names_the_part_of_the_data_that_would_change(data: object, path: str) -
     assert "hunter2" not in "".join(traceback.format_exception(raised.value))
 
 
+def test_refuses_a_secret_whose_mask_is_empty() -> None:
+    # In this process, the subclass `Birthday` has all data searched for secrets.
+    program = """
+import pydantic, rsc
+class Card(pydantic.BaseModel):
+    pin: pydantic.Secret[int]
+rsc.Message("a", Card(pin=0))
+"""
+    result = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)
+    assert "JSON: pin is a secret" in result.stderr
+
+
 def test_stores_asterisks_beside_secrets_that_are_excluded_revealed_or_empty() -> None:
     excluded = holding(SecretStr, SECRET, Field(exclude=True))
     data = [MASK, excluded, holding(Revealed, SECRET), holding(SecretStr, SecretStr(""))]
     assert rsc.Message("a", data).data == [MASK, {}, {"held": "hunter2"}, {"held": ""}]
+
+
+def test_stores_the_mask_that_a_serializer_has_chosen() -> None:
+    last_digits = pydantic.PlainSerializer(lambda card: "*" * 12 + card.get_secret_value()[-4:])
+    card = holding(Annotated[SecretStr, last_digits], SecretStr("4242424242421234"))
+    assert rsc.Message("a", card).data == {"held": "************1234"}
+
+
+def test_follows_a_rebuilt_model() -> None:
+    class Empty(pydantic.BaseModel):
+        pass
+
+    class Filled(Empty):
+        value: Any
+
+    class Event(pydantic.BaseModel):
+        held: Empty
+
+    before = rsc.Message("a", Event(held=Empty()))
+    assert before.data == {"held": {}} and before.parse(Event).held == Empty()
+    Event.model_fields["held"].annotation = Filled
+    Event.model_rebuild(force=True)
+    after = rsc.Message("a", Event(held=Filled(value=1)))
+    assert after.data == {"held": {"value": 1}} and after.parse(Event).held == Filled(value=1)
+    for value in SECRET, math.nan:
+        with pytest.raises(rsc.InvalidMessageError, match=r"held\.value is "):
+            rsc.Message("a", Event(held=Filled(value=value)))
+
+
+@pytest.mark.parametrize("annotation", [float, Any])
+@pytest.mark.parametrize(("setting", "stored"), [("null", None), ("strings", "NaN")])
+def test_a_models_setting_decides_only_its_own_nan(
+    annotation: Any, setting: str, stored: object
+) -> None:
+    inner = holding(annotation, math.nan, ser_json_inf_nan=setting)
+    inner_type: Any = type(inner)
+    assert rsc.Message("a", inner).data == {"held": stored}
+    outer = holding(dict[str, list[inner_type]], {"a": [inner]}, Field(serialization_alias="as"))
+    assert rsc.Message("a", outer).data == {"as": {"a": [{"held": stored}]}}
+    with pytest.raises(rsc.InvalidMessageError, match="finite"):
+        rsc.Message("a", holding(tuple[inner_type, annotation], (inner, math.nan)))
 
 
 class Price(pydantic.BaseModel):
