@@ -33,6 +33,7 @@ mod server_versions;
 mod sidecar;
 mod single_coordinator;
 mod support;
+mod testing;
 mod traces;
 #[cfg(target_os = "linux")]
 mod upgrade;

@@ -4,6 +4,7 @@
 //! - [`producer`] publishes each message to the shard for its partition key.
 //! - [`group`] asks how one key is doing, and retries, skips or redrives its messages.
 //! - [`metrics`] exports the metrics of consumers and producers.
+//! - `testing`, with the feature of that name, runs handlers against a private Redis and coordinator.
 //!
 //! The first two drive an I/O-free state machine (`state`) and reach the coordinator and Redis
 //! through `transport`. Enable the `https` feature for `https://` coordinator URLs. The default
@@ -32,6 +33,8 @@ pub mod producer;
 mod readiness;
 #[doc(hidden)]
 pub mod state;
+#[cfg(feature = "testing")]
+pub mod testing;
 mod trace_context;
 mod transport;
 

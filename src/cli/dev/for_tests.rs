@@ -1,4 +1,4 @@
-//! Runs the servers of the `Deployment` in the Python and Node packages.
+//! Runs the servers of the `Deployment` in the libraries' test helpers.
 //!
 //! Once the servers are ready, it prints the URLs of the coordinator and of Redis on one line. They stop at
 //! the first byte or at the end of standard input, which follows even if the test is killed.

@@ -809,7 +809,7 @@ fn random_member_id() -> String {
     format!("{host}-{:016x}", rand::random::<u64>())
 }
 
-fn boxed_handler<T, F, R, E>(handler: F) -> Handler<T>
+pub(crate) fn boxed_handler<T, F, R, E>(handler: F) -> Handler<T>
 where
     F: Fn(T) -> R + Send + Sync + 'static,
     R: Future<Output = Result<(), E>> + Send + 'static,

@@ -19,7 +19,7 @@ use crate::message_id;
 pub type BoxError = Box<dyn Error + Send + Sync>;
 
 /// A type-erased handler that takes a `T`.
-pub(super) type Handler<T> = Arc<dyn Fn(T) -> BoxFuture<'static, Result<(), BoxError>> + Send + Sync>;
+pub(crate) type Handler<T> = Arc<dyn Fn(T) -> BoxFuture<'static, Result<(), BoxError>> + Send + Sync>;
 
 /// An error chain is followed this far, in case it has a cycle.
 const MAX_CHAIN_LENGTH: usize = 64;
@@ -93,7 +93,7 @@ impl Declined {
         self.mark.delay
     }
 
-    pub(super) fn find_in(error: &BoxError) -> Option<Self> {
+    pub(crate) fn find_in(error: &BoxError) -> Option<Self> {
         chain(error).find_map(|link| link.downcast_ref()).map(|mark| Declined { mark: *mark })
     }
 }
@@ -154,6 +154,12 @@ pub struct Message {
 }
 
 impl Message {
+    /// Returns the message as its next delivery would have it.
+    #[cfg(feature = "testing")]
+    pub(crate) fn redelivered(self) -> Self {
+        Message { delivery_count: self.delivery_count + 1, last_error: None, ..self }
+    }
+
     /// Returns the shard index.
     #[must_use]
     pub fn shard(&self) -> u32 {

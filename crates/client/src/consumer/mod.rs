@@ -85,4 +85,6 @@ pub use self::options::AckMode;
 pub use self::runtime::call::{Call, CallControl};
 pub use self::runtime::callbacks::Interrupted;
 pub use self::runtime::delivery::{Delivery, ShardLost};
+#[cfg(feature = "testing")]
+pub(crate) use self::{builder::boxed_handler, message::Handler, runtime::callbacks::panic_message};
 pub use crate::error::MemberRejected;

@@ -110,7 +110,7 @@ pub(crate) fn is_called_by(driver: &Arc<Driver>) -> bool {
     CALLER.try_with(|caller| Arc::ptr_eq(caller, driver)).unwrap_or(false)
 }
 
-fn panic_message(panic: &(dyn Any + Send)) -> String {
+pub(crate) fn panic_message(panic: &(dyn Any + Send)) -> String {
     let text = panic.downcast_ref::<&str>().copied();
     text.or_else(|| panic.downcast_ref::<String>().map(String::as_str)).unwrap_or("no message").to_owned()
 }
