@@ -215,7 +215,7 @@ impl RedisClient {
     /// Reserves a blocking connection for `key` on the server that owns it.
     ///
     /// Returns `false` if the owner is unknown, or would then have more than `max_connections`
-    /// default, bulk and blocking connections.
+    /// connections.
     pub fn reserve_blocking(&self, key: &str, max_connections: usize) -> bool {
         let owner = self.cached_owner(key);
         // The key's slot may have moved.

@@ -53,7 +53,7 @@ async fn follows_slot_migration() {
     };
     let log = EventLog::default();
     // Each node has one connection for waiting, so some shards are watched and others are polled.
-    let consumer = start(consumer(&daemon, redis).max_connections(3), &log).await;
+    let consumer = start(consumer(&daemon, redis).max_connections(4), &log).await;
     wait_until("the consumer has all shards", async || consumer.owned_shards() == [0, 1, 2, 3, 4, 5]).await;
     let add = |cluster: &RedisCluster, number: u64| {
         let key = shard_key("orders", u32::try_from(number % 6).unwrap());
@@ -84,11 +84,11 @@ async fn follows_slot_migration() {
     let mut numbers = log.numbers();
     numbers.sort_unstable();
     assert_eq!(numbers, (0..120).collect::<Vec<_>>(), "no duplicates");
-    wait_until("each master has three connections", async || {
+    wait_until("each master has four connections", async || {
         let counts = cluster.masters().into_iter().map(|master| {
             cluster.command::<String>(master, &["CLIENT", "LIST"]).matches(" name=rsc-consumer ").count()
         });
-        counts.max() == Some(3)
+        counts.max() == Some(4)
     })
     .await;
     wait_until("the health report says that shards are polled", async || {

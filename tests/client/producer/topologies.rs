@@ -165,6 +165,8 @@ async fn survives_cluster_failover_of_hung_master() {
     let daemon = Daemon::builder(&["--redis-mode", "cluster"])
         .set("redis", "urls", &cluster.urls().join(","))
         .set("producer", "routing-cache-ttl", "1h")
+        // Otherwise a query for the replicas can hang first, and then no publish is in doubt.
+        .set("redis", "wait-replicas", "0")
         .start();
     Stream::create(&daemon.api(), "orders", 6, &["billing"]).await;
     let settings =

@@ -278,7 +278,8 @@ impl ConsumerBuilder {
     ///
     /// A single server needs three. In a cluster, two per node carry commands, and each of the others
     /// waits for messages on one shard. Those of all consumers in the process use at most half of its
-    /// open file limit. If a node refuses one, the limit is at most 16 for the next hour.
+    /// open file limit. If a node refuses one, the limit is at most 16 for the next hour. A master with
+    /// replicas needs one more for writes, so it always gets at least three.
     ///
     /// The remaining shards are polled up to 100 ms apart when idle, which the log and the
     /// [health report](super::MemberHealth::polling) say.

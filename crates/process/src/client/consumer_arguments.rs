@@ -69,7 +69,7 @@ pub struct ConsumerArguments {
     /// Memory for messages that are read ahead or being handled
     #[arg(long, value_name = "SIZE", default_value = "64MiB", help_heading = TUNING)]
     max_buffer_bytes: ByteSize,
-    /// Maximum number of connections to each Redis node; a single server needs three, a cluster one per shard
+    /// Maximum number of connections to each Redis node; a single server needs up to four, a cluster one per shard
     #[arg(long, value_name = "N", default_value_t = 512, help_heading = TUNING)]
     max_connections: usize,
     /// How messages are acknowledged

@@ -135,8 +135,9 @@ impl Node {
     pub(crate) fn reserve_blocking(&self, key: &str, max_connections: usize) -> bool {
         self.connection(ConnectionRole::Blocking, key);
         let mut blocking = self.blocking.lock();
-        // The bulk connection counts too.
-        let fits = blocking.len() + self.pool.len() < max_connections;
+        // The bulk connection counts too, and that of the rounds while the master has replicas.
+        let others = self.pool.len() + 1 + usize::from(self.rounds.watch.is_running());
+        let fits = blocking.len() + others <= max_connections;
         if !fits {
             blocking.remove(key);
         }

@@ -39,7 +39,7 @@ impl Cause {
         match self {
             Cause::Refused => "raise maxclients in Redis, then restart the consumer or wait an hour",
             Cause::OpenFiles => "raise the limit (ulimit -n), or add consumers",
-            Cause::MaxConnections => "raise it to the number of shards plus two, or add consumers",
+            Cause::MaxConnections => "raise it to the number of shards plus three, or add consumers",
             Cause::ReadFails => "use the cluster mode if the server has one; rsc doctor shows what it lacks",
         }
     }
