@@ -214,7 +214,9 @@ def test_process_whose_consumer_has_died_exits_with_1(example: Example) -> None:
         program = spawn(servers, example, *command, **addresses)
         for stream in streams:
             servers.callback(stream.redis.close)
-        wait_until(lambda: all("ACTIVE" in each.members().values() for each in streams), START_SECONDS)
+        wait_until(
+            lambda: all("ACTIVE" in each.members().values() for each in streams), START_SECONDS
+        )
 
         proxy.rejects = True
 
