@@ -13,7 +13,12 @@ export async function add(db: PoolClient, stream: string, key: string, event: un
 }
 
 /** Returns false for a repeat. Call it in the transaction of the handler's work. */
-export async function markHandled(db: PoolClient, stream: string, group: string, message: Message): Promise<boolean> {
+export async function markHandled(
+  db: PoolClient,
+  stream: string,
+  group: string,
+  message: Message,
+): Promise<boolean> {
   const inserted = await db.query(
     `INSERT INTO handled_events (stream, group_name, event_id) VALUES ($1, $2, $3)
      ON CONFLICT DO NOTHING`,
