@@ -221,7 +221,7 @@ def test_process_whose_consumer_has_died_exits_with_1(example: Example) -> None:
         proxy.rejects = True
 
         assert program.process.wait(60) == 1
-        assert "401" in program.output()
+        assert "credentials rejected" in program.output()
 
 
 def test_django_passes_its_own_tests() -> None:
