@@ -20,7 +20,7 @@ const REQUESTS_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[tokio::main]
 async fn main() -> Result<(), BoxError> {
-    tracing_subscriber::fmt::init();
+    tracing_subscriber::fmt().init();
     let metrics = Exporter::install()?;
     let database_url = env::var("DATABASE_URL").map_err(|_| "DATABASE_URL is not set")?;
     let pool = database::create_pool(&database_url)?;
