@@ -51,23 +51,41 @@ impl Exporter {
     /// # Errors
     /// Fails if a consumer or producer has started before the first call.
     pub fn install() -> Result<Exporter, InstallError> {
-        let destination = match DESTINATION.get() {
-            Some(destination) => destination,
-            None => {
-                let recorder = start_recorder().map_err(InstallError::Setup)?;
-                DESTINATION.get_or_init(|| Destination::Exporter(recorder))
-            }
-        };
-        match destination {
-            Destination::Exporter(recorder) => Ok(Exporter(recorder.handle())),
-            Destination::GlobalRecorder => Err(InstallError::ClientStarted),
-        }
+        Ok(Exporter(installed_recorder()?.handle()))
+    }
+
+    /// Like [`install`](Self::install), and also becomes the global recorder of the `metrics` crate.
+    ///
+    /// The `rsc` command needs that, because it has series besides the client's, such as those of the relay.
+    ///
+    /// # Errors
+    /// Also fails if there is a global recorder.
+    #[doc(hidden)]
+    pub fn install_globally() -> Result<Exporter, InstallError> {
+        let recorder = installed_recorder()?;
+        metrics::set_global_recorder(recorder)
+            .map_err(|error| InstallError::Setup(io::Error::other(error.to_string())))?;
+        Ok(Exporter(recorder.handle()))
     }
 
     /// Returns the current values in Prometheus's text format.
     #[must_use]
     pub fn render(&self) -> String {
         self.0.render()
+    }
+}
+
+fn installed_recorder() -> Result<&'static PrometheusRecorder, InstallError> {
+    let destination = match DESTINATION.get() {
+        Some(destination) => destination,
+        None => {
+            let recorder = start_recorder().map_err(InstallError::Setup)?;
+            DESTINATION.get_or_init(|| Destination::Exporter(recorder))
+        }
+    };
+    match destination {
+        Destination::Exporter(recorder) => Ok(recorder),
+        Destination::GlobalRecorder => Err(InstallError::ClientStarted),
     }
 }
 

@@ -55,7 +55,7 @@ impl StatusArguments {
         let Some(address) = self.status_listen else { return Ok(readiness) };
         let socket = http_server::bind("--status-listen", address)?;
         let address = socket.local_addr()?;
-        let exporter = Data::new(Exporter::install()?);
+        let exporter = Data::new(Exporter::install_globally()?);
         let shared = Data::new(readiness.clone());
         let routes = move |config: &mut ServiceConfig| {
             config

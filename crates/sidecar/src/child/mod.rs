@@ -260,7 +260,7 @@ impl Child {
             wills: share_wills(&hello).map(Arc::new),
             parent: Arc::new(Parent::new(hello.name, output)),
             clients: Clients::default(),
-            metrics: Exporter::install()?,
+            metrics: Exporter::install_globally()?,
             consumers: JoinSet::new(),
             requests: JoinSet::new(),
         };
