@@ -3,6 +3,7 @@
 import dataclasses
 import functools
 import math
+import re
 import sys
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
@@ -64,15 +65,14 @@ def check_secrets(given: object, stored: object) -> None:
     """Raises `MaskedSecretError` if `stored`, the JSON form of `given`, has more masks than it.
 
     A secret that is excluded or revealed adds no mask, and neither does a text of asterisks.
-    A serializer's own text, such as asterisks and a card's last digits, is no mask.
     """
     types = secret_types()
     secrets = [part for _, part in _walk(given) if isinstance(part, types)]
     if not secrets:
         return
     for mask in {MASK, *map(str, secrets)}:
-        in_given = _paths_of_text(mask, given)
-        in_stored = _paths_of_text(mask, stored)
+        in_given = _paths_of_mask(mask, given)
+        in_stored = _paths_of_mask(mask, stored)
         if len(in_stored) > len(in_given):
             added = next((path for path in in_stored if path not in in_given), in_stored[0])
             raise MaskedSecretError(given, added)
@@ -90,14 +90,20 @@ def _name(path: Path) -> str:
     return ".".join(map(str, path)) or "the value"
 
 
-def _paths_of_text(text: str, data: object) -> list[Path]:
-    return [path for path, part in _walk(data) if _is_text(part, text)]
+def _paths_of_mask(mask: str, data: object) -> list[Path]:
+    return [path for path, part in _walk(data) if _has_mask(part, mask)]
 
 
-def _is_text(part: object, text: str) -> bool:
+def _has_mask(part: object, mask: str) -> bool:
+    """A text can embed a mask, as `f"Bearer {secret}"` does. A longer run of asterisks is none."""
     if isinstance(part, bytes):
         part = part.decode(errors="replace")
-    return isinstance(part, str) and part == text
+    if not isinstance(part, str):
+        return False
+    # The mask of an empty secret is the empty string, which every string contains.
+    if not mask:
+        return not part
+    return mask in part and re.search(rf"(?<!\*){re.escape(mask)}(?!\*)", part) is not None
 
 
 def _walk(data: object) -> Iterator[tuple[Path, object]]:

@@ -119,6 +119,7 @@ MASK = str(SECRET)
 Revealed = Annotated[
     SecretStr, pydantic.PlainSerializer(SecretStr.get_secret_value, when_used="json")
 ]
+BEARER = pydantic.PlainSerializer(lambda token: f"Bearer {token}")
 
 
 @pytest.mark.parametrize(
@@ -131,6 +132,8 @@ Revealed = Annotated[
         (holding(dict[str, list[int | SecretStr]], {"a": [1, SECRET]}), "held.a.1"),
         (holding(tuple[str, Revealed, SecretStr], (MASK, SECRET, SECRET)), "held.2"),
         (holding(set[SecretStr], {SECRET}), "held.0"),
+        (holding(Annotated[SecretStr, BEARER], SECRET), "held"),
+        (holding(Annotated[Birthday, BEARER], Birthday(date(2000, 1, 2))), "held"),
         (holding(Any, {"a": Login(SECRET)}), "held.a.password"),
         ({"logins": [Login(SECRET)]}, "logins.0.password"),
         ({"a": [1.5, math.nan]}, "a.1"),
@@ -160,6 +163,7 @@ def test_stores_asterisks_beside_secrets_that_are_excluded_revealed_or_empty() -
     excluded = holding(SecretStr, SECRET, Field(exclude=True))
     data = [MASK, excluded, holding(Revealed, SECRET), holding(SecretStr, SecretStr(""))]
     assert rsc.Message("a", data).data == [MASK, {}, {"held": "hunter2"}, {"held": ""}]
+    assert rsc.Message("a", [f"a {MASK} b", excluded]).data == [f"a {MASK} b", {}]
 
 
 def test_stores_the_mask_that_a_serializer_has_chosen() -> None:
