@@ -112,7 +112,8 @@ impl<'a> Replica<'a> {
             port: field("port=")?,
             is_online: field("state=")? == "online",
             offset: field("offset=")?.parse().ok()?,
-            lag_seconds: field("lag=")?.parse().ok()?,
+            // Redis reads two clocks, so the lag can be -1 just after a second has begun.
+            lag_seconds: u64::try_from(field("lag=")?.parse::<i64>().ok()?).unwrap_or(0),
         })
     }
 
@@ -151,6 +152,12 @@ mod tests {
         let master = MasterInfo::parse(&text).unwrap();
         let offsets = [0, 1, 2, 3].map(|count| master.offset_confirmed_by(count));
         assert_eq!(offsets, [None, Some(42), Some(41), None]);
+    }
+
+    #[test]
+    fn replica_with_a_negative_lag_is_responsive() {
+        let text = "role:master\nslave0:ip=::1,port=1,state=online,offset=42,lag=-1";
+        assert_eq!(MasterInfo::parse(text).unwrap().responsive_replicas(), 1);
     }
 
     #[test]
