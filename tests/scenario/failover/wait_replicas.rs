@@ -4,8 +4,8 @@
 use rsc_protocol::keys::Keys;
 use rsc_protocol::{ErrorCode, Status};
 use rsc_testkit::{
-    Api, Daemon, DaemonBuilder, Member, RedisCluster, RedisSentinel, SentinelSettings, Stream, group_path,
-    heartbeat_until_stable, scale_body, wait_until,
+    Api, Daemon, DaemonBuilder, Member, Proxy, RedisCluster, RedisSentinel, RedisServer, SentinelSettings,
+    Stream, group_path, heartbeat_until_stable, scale_body, wait_until,
 };
 use serde_json::json;
 
@@ -175,7 +175,7 @@ async fn no_change_is_reported_without_replicas() {
     let pause = format!("{group}/pause");
     for _attempt in 0..2 {
         let message = api.post(&pause, &body(json!({}))).await.expect_error(ErrorCode::RedisUnavailable);
-        assert!(message.contains("redis.wait-replicas") && message.contains("may have been"), "{message}");
+        assert!(message.contains("too few Redis replicas") && message.contains("may have been"), "{message}");
     }
     master.exec(&["XACK", "orders:0", "billing", "1-1"]);
     let changes = [
@@ -204,6 +204,33 @@ async fn no_change_is_reported_without_replicas() {
     for (path, body) in changes.iter().rev() {
         api.post(path, body).await.success();
     }
+}
+
+#[tokio::test]
+async fn creation_that_loses_the_replica_midway_can_be_repeated() {
+    let master = RedisServer::start();
+    let replica = master.start_replica();
+    let proxy = Proxy::start(master.port());
+    let daemon = Daemon::builder(&["--redis-url", &proxy.redis_url()])
+        .set("redis", "command-timeout", COMMAND_TIMEOUT)
+        .set("redis", "wait-replicas", "1")
+        .start();
+    let api = daemon.api();
+    wait_for_replicas(&api).await;
+    let mut indexing = proxy.delay_next("SADD");
+
+    let (created, ()) = tokio::join!(api.try_create_stream("orders", 1), async {
+        indexing.reached().await;
+        replica.kill();
+        indexing.release();
+    });
+
+    created.expect_error(ErrorCode::RedisUnavailable);
+    let _replica = master.start_replica();
+    wait_until("the stream is created", async || {
+        api.try_create_stream("orders", 1).await.status.is_success()
+    })
+    .await;
 }
 
 #[tokio::test]

@@ -298,6 +298,10 @@ async fn try_roll_back(storage: &Storage, reservation: &Reservation) -> bool {
             let is_deleted = matches!(store.read(group).await, Ok(ReadResult::Missing { .. }));
             if !is_deleted {
                 tracing::warn!(%group, %error, "rollback of group creation unconfirmed; it may be completed");
+                // If only the replicas lack the deletion, an index entry would report the group as lost.
+                if matches!(rsc_store::unconfirmed(store.read(group)).await, Ok(ReadResult::Missing { .. })) {
+                    index::remove(storage, group).await;
+                }
             }
             is_deleted
         }

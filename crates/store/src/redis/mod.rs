@@ -52,7 +52,7 @@ pub use self::admin::{NodeRole, RedisAdmin, RedisNode};
 pub use self::preflight::acl_probe::AclProbe;
 pub use self::preflight::commands::REQUIRED_COMMANDS;
 use self::replication::Replication;
-pub use self::replication::confirmed;
+pub use self::replication::{confirmed, unconfirmed};
 use self::reply::{ScriptReply, WriteReply};
 use self::scripts::{SCRIPTS, Script};
 pub use self::settings::RedisSettings;
@@ -255,7 +255,7 @@ impl RedisStore {
         arguments: &[&str],
     ) -> Result<String, StoreError> {
         // A mutex must be renewed and released while replicas are missing.
-        let reply = replication::unconfirmed(self.run(script, &[mutex], arguments)).await;
+        let reply = unconfirmed(self.run(script, &[mutex], arguments)).await;
         Ok(ScriptReply::parse(reply.map_err(CommandError::into_error)?, mutex)?.0)
     }
 
