@@ -131,7 +131,7 @@ async fn reports_replication_problems() {
     report.expect("acl", "unknown", "writes are rejected");
 
     master.write_replicated(&["SET", "marker", "1"], 1);
-    let report = default_tool(&master).doctor().await;
+    let report = default_tool(&master).set("redis", "wait-replicas", "0").doctor().await;
     assert_eq!(report.problems(), ["replicas"], "{report:#?}");
     report.expect("replicas", "warning", "a failover can lose acknowledged messages");
     master.command::<()>(&["CONFIG", "SET", "min-replicas-to-write", "1"]).await;

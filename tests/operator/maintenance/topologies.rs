@@ -36,7 +36,7 @@ async fn commands_cover_all_cluster_masters() {
     );
 
     let report = tool(&cluster).doctor().await;
-    assert_eq!(problems(&report), BTreeSet::from(["replicas"]), "{report:#?}");
+    assert_eq!(problems(&report), BTreeSet::new(), "{report:#?}");
     report.expect("connection", "ok", "6 servers known");
     for id in [
         "nodes", "mode", "role", "commands", "eviction", "clock", "acl", "index", "records", "mutexes",
@@ -47,7 +47,7 @@ async fn commands_cover_all_cluster_masters() {
     report.expect("records", "ok", "9 groups");
     report.expect("shards", "ok", "18 shards");
     assert_eq!(
-        report.findings.iter().filter(|finding| finding.id == "replicas").count(),
+        report.findings.iter().filter(|finding| finding.message.contains("writes wait for all")).count(),
         3,
         "one finding per master"
     );
@@ -79,7 +79,7 @@ async fn commands_cover_all_cluster_masters() {
     let report = tool(&cluster).doctor().await;
     assert_eq!(
         problems(&report),
-        BTreeSet::from(["metadata.correction", "replicas", "shard.missing"]),
+        BTreeSet::from(["metadata.correction", "shard.missing"]),
         "streams are not backed up"
     );
     assert_eq!(report.level("records"), Some("ok"));
@@ -100,10 +100,10 @@ async fn migrating_slot_is_unknown() {
     moving.move_key(&key);
     let report = tool(&cluster).doctor().await;
     report.expect("records", "unknown", "TRYAGAIN");
-    assert_eq!(problems(&report), BTreeSet::from(["replicas"]), "{report:#?}");
+    assert_eq!(problems(&report), BTreeSet::new(), "{report:#?}");
     moving.finish();
     let report = tool(&cluster).doctor().await;
-    assert_eq!(problems(&report), BTreeSet::from(["replicas"]), "{report:#?}");
+    assert_eq!(problems(&report), BTreeSet::new(), "{report:#?}");
     report.expect("records", "ok", "1 group");
     drop(cluster);
 }
@@ -178,7 +178,7 @@ async fn reports_problems_per_node() {
     let anna = tool(&cluster).set("redis", "username", "anna").set("redis", "password", "pw");
     let report = anna.doctor().await;
     report.expect("acl", "error", &format!("127.0.0.1:{}", port(master)));
-    assert_eq!(problems(&report), BTreeSet::from(["acl", "replicas"]));
+    assert_eq!(problems(&report), BTreeSet::from(["acl"]));
 
     cluster.command::<redis::Value>(master, &["CONFIG", "SET", "maxmemory-policy", "allkeys-lru"]);
     tool(&cluster).doctor().await.expect("eviction", "warning", &port(master));
@@ -248,9 +248,9 @@ async fn commands_work_through_sentinels() {
     let group = daemon.api().create_stream("orders", 2).await;
     drop(daemon);
     let report = tool.doctor().await;
-    assert_eq!(problems(&report), BTreeSet::from(["replicas"]), "{report:#?}");
+    assert_eq!(problems(&report), BTreeSet::new(), "{report:#?}");
     report.expect("connection", "ok", "3 servers known");
-    report.expect("replicas", "warning", "2 connected, but redis.wait-replicas is 0");
+    report.expect("replicas", "info", "2 connected: writes wait for all that are in sync");
     report.expect("shards", "ok", "2 shards");
 
     // A replica's settings apply once it is promoted.
