@@ -9,9 +9,9 @@ use super::decision::{Cause, Holder, shortage};
 use super::thresholds::{Level, REFUSE_PERCENT, percent};
 
 /// The order matters: a server that starts with the setting loads the append-only file, and ignores its snapshot.
-pub const ENABLE_APPEND_ONLY_FILE: &str = "Run CONFIG SET appendonly yes, and wait until INFO persistence shows \
-     aof_rewrite_in_progress:0 and aof_rewrite_scheduled:0. Only then set it in redis.conf, or a restart loses \
-     all data";
+pub const ENABLE_APPEND_ONLY_FILE: &str = "Run CONFIG SET appendonly yes and CONFIG SET appendfsync always, \
+     and wait until INFO persistence shows aof_rewrite_in_progress:0 and aof_rewrite_scheduled:0. Only then set \
+     them in redis.conf, or a restart loses all data";
 
 /// Describes a node that is full, is filling up or has no limit, as far as one reading shows that.
 #[must_use]
