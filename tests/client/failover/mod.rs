@@ -112,7 +112,7 @@ cases! {
     #[ignore = "make failover"] default_pair_replica_dies: sentinel_pair, None, ReplicaDies, No;
     #[ignore = "make failover"] default_pair_replica_freezes: sentinel_pair, None, ReplicaFreezes, No;
     #[ignore = "make failover"] default_cluster_crash: cluster, None, CrashAfterLinkBreak, No;
-    #[ignore = "make failover"] default_cluster_crash_during_resize: cluster, None, Crash, Yes;
+    #[ignore = "make failover"] default_cluster_crash_during_resize: cluster, None, CrashAfterLinkBreak, Yes;
     #[ignore = "make failover"] default_cluster_partition: cluster, None, Partition, No;
     #[ignore = "make failover"] default_cluster_runbook: cluster, None, Runbook, No;
     #[ignore = "make failover"] default_cluster_replica_dies: cluster, None, ReplicaDies, No;
