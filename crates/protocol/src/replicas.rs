@@ -1,4 +1,4 @@
-//! What a coordinator tells clients and operators about the replicas of Redis (protocol: "Replicas").
+//! A coordinator's reports to clients and operators about the replicas of Redis (protocol: "Replicas").
 
 use serde::{Deserialize, Serialize};
 
@@ -22,7 +22,7 @@ pub struct ReplicatedMaster {
 pub struct ReplicaWarning {
     /// The master's address, or its name at the sentinels.
     pub node: String,
-    /// What is at risk, and what to do.
+    /// The risk, and its remedy.
     pub message: String,
 }
 

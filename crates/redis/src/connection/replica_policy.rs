@@ -53,7 +53,7 @@ impl ReplicaPolicy {
     }
 }
 
-/// What the slot map of a process says about one master.
+/// One master's entry in the slot map of this process.
 pub(crate) trait Placement {
     fn owns(&self, slot: u16) -> bool;
     fn has_replicas(&self) -> bool;

@@ -37,7 +37,7 @@ pub(super) enum Reason {
     Announced(ReplicatedMaster),
 }
 
-/// What the task that polls the master does next.
+/// The next step of the task that polls the master.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Poll {
     Now,
@@ -54,7 +54,7 @@ pub(super) struct ReplicaWatch {
 
 #[derive(Debug, Default)]
 struct State {
-    /// `None` while nobody polls the master.
+    /// `None` while no task polls the master.
     run: Option<Run>,
     replicas: InSyncReplicas,
     /// When a reply last showed that the master has, or has just had, replicas.

@@ -13,7 +13,7 @@ use crate::config::address::Endpoint;
 use crate::error::RedisClientError;
 use crate::values::text;
 
-/// What a witness knows about a master.
+/// A witness's answer about a master.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Testimony {
     /// A majority has heard from the master at this time or later.
@@ -35,13 +35,13 @@ impl Testimony {
     }
 }
 
-/// Who can vouch for one master.
+/// The servers that can vouch for one master.
 #[derive(Debug)]
 pub(super) enum Witness {
     Sentinels(Arc<dyn MasterResolver>),
     /// The master's own record of the other masters' replies, read on this connection.
     Cluster(Arc<Connection>),
-    /// Behind a single address, whoever promotes a replica is unknown.
+    /// Behind a single address, the service that promotes replicas cannot be asked.
     None,
 }
 

@@ -1,7 +1,7 @@
 //! Decides how many replicas must confirm a write to a master (protocol: "In-sync replicas").
 //!
 //! A write needs all [in-sync replicas], as with Kafka's `acks=all`. Unlike in Kafka, each client and
-//! coordinator keeps the set itself, and whoever promotes a replica ignores it.
+//! coordinator keeps the set itself, and a failover can promote a replica outside it.
 //!
 //! The master cannot tell a replica that has died from one that has replaced it. If a lost replica leaves
 //! the set too early, the old master confirms writes that the new one never gets. If it never leaves, the
@@ -48,7 +48,7 @@ const PROBATION: Duration = Duration::from_secs(3);
 /// The master's offset is remembered at most this often.
 const OFFSET_INTERVAL: Duration = Duration::from_millis(250);
 
-/// What one reply says about a replica, from best to worst.
+/// A replica's state in one reply, from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Condition {
     Current,
@@ -102,7 +102,7 @@ enum Standing {
 #[derive(Debug, Default)]
 struct Tracked {
     standing: Standing,
-    /// What it has acknowledged as of the latest reply.
+    /// Its acknowledged offset as of the latest reply.
     offset: u64,
     /// When its [`PROBATION`] ends. `None` unless it is or has lately been slow.
     probation_until: Option<Instant>,

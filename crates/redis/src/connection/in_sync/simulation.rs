@@ -25,7 +25,7 @@ enum Deployment {
     OneAddress,
 }
 
-/// What happens to the first replica.
+/// The fault that the first replica meets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fault {
     /// It is promoted on purpose. The clients learn that after this time.

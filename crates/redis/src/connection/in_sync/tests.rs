@@ -85,7 +85,7 @@ fn missing_replica_leaves_once_the_witness_has_heard_from_the_master_since() {
 }
 
 #[test]
-fn testimony_from_before_a_failover_could_be_known_releases_nobody() {
+fn testimony_from_before_a_failover_could_be_known_releases_no_replica() {
     let mut timeline = Timeline::with(&[A]);
     timeline.required_after(10_000, &[]);
     timeline.witness_has_heard(12_999, 12_999);
