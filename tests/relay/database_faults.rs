@@ -23,6 +23,7 @@ async fn waits_through_a_restart_and_reads_nothing_from_a_standby() {
     fixture.postgres.execute("SELECT pg_promote()").await;
     fixture.postgres.execute("DELETE FROM outbox_lease").await;
     fixture.wait_for_rows(0).await;
+    relay.wait_for_log("the outbox is available again").await;
 
     assert_eq!(fixture.published("a"), [1, 2]);
     assert!(!relay.process().has_exited());

@@ -112,6 +112,9 @@ impl StreamRelay {
         let mut expects_rows = false;
         while !*is_stopping.borrow() {
             let step = self.step(expects_rows).await;
+            if step.is_ok() && self.database_warnings.end() {
+                tracing::info!(stream = self.stream, "the outbox is available again");
+            }
             expects_rows = matches!(step, Ok(Step::Relayed(Next::Read)));
             let pause = match (step, mode) {
                 (Ok(Step::NoRows), Mode::Once) => break,

@@ -10,6 +10,8 @@ const INTERVAL: Duration = Duration::from_secs(10);
 #[derive(Default)]
 pub(crate) struct WarningLimit {
     last_warning: Option<Instant>,
+    /// Whether the current fault has been logged.
+    has_warned: bool,
 }
 
 impl WarningLimit {
@@ -18,7 +20,13 @@ impl WarningLimit {
         let is_due = self.last_warning.is_none_or(|last_warning| last_warning.elapsed() >= INTERVAL);
         if is_due {
             self.last_warning = Some(Instant::now());
+            self.has_warned = true;
         }
         is_due
+    }
+
+    /// Notes that the fault has ended, and returns whether it was logged.
+    pub(crate) fn end(&mut self) -> bool {
+        std::mem::take(&mut self.has_warned)
     }
 }
