@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use deadpool_postgres::{Client, Manager, Pool, Runtime};
+use deadpool_postgres::{Client, Manager, ManagerConfig, Pool, RecyclingMethod, Runtime};
 use rsc_client::consumer::BoxError;
 use tokio_postgres::{Config, Error, NoTls, Transaction};
 
@@ -22,9 +22,12 @@ pub fn create_pool(url: &str) -> Result<Pool, BoxError> {
     let mut config: Config = url.parse()?;
     // These detect a server that has vanished without closing its connections.
     config.keepalives_idle(Duration::from_secs(10)).tcp_user_timeout(Duration::from_secs(20));
-    let pool = Pool::builder(Manager::new(config, NoTls))
+    // A connection that the server has just ended can return to the pool, so test each before its next use.
+    let recycling = ManagerConfig { recycling_method: RecyclingMethod::Verified };
+    let pool = Pool::builder(Manager::from_config(config, NoTls, recycling))
         .max_size(POOL_SIZE)
         .create_timeout(Some(CONNECTION_TIMEOUT))
+        .recycle_timeout(Some(CONNECTION_TIMEOUT))
         .wait_timeout(Some(CONNECTION_TIMEOUT))
         .runtime(Runtime::Tokio1)
         .build()?;
