@@ -28,7 +28,8 @@ pub struct Settings {
 /// Thresholds for partial writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PartialWrites {
-    /// The minimum group size, including terminated members. Zero disables partial writes.
+    /// The minimum group size in members, including terminated ones. Shards count in proportion to the
+    /// space that they take. Zero disables partial writes.
     pub from_members: usize,
     /// Write a snapshot once more than `1 / one_in` of the members or fencing tokens have changed.
     pub one_in: usize,

@@ -22,6 +22,9 @@ use crate::model::group::Group;
 use crate::model::member::{LeaseState, Member};
 use crate::model::member_map::MemberIds;
 
+/// This many shards take about as much space in a snapshot as one member without shards.
+const SHARDS_PER_MEMBER_SIZE: usize = 6;
+
 /// The value of `member:<memberId>`. An absent `member` marks a removal.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -48,16 +51,18 @@ pub(crate) fn encode_change(before: &Loaded, modified: &Modified<'_>, settings: 
     encode_delta(before, modified, settings).unwrap_or_else(|| snapshot::full_write(modified.group))
 }
 
-/// Returns whether a group of this size uses partial writes.
-pub(crate) fn is_large(members: usize, settings: PartialWrites) -> bool {
-    settings.from_members > 0 && members >= settings.from_members
+/// Returns whether a group's snapshot is large enough for partial writes.
+pub(crate) fn is_large(group: &Group, settings: PartialWrites) -> bool {
+    // Only a shard that has been granted takes space, and each of those has a token.
+    let size = group.members.len() + group.fencing_tokens.len() / SHARDS_PER_MEMBER_SIZE;
+    settings.from_members > 0 && size >= settings.from_members
 }
 
 /// Encodes a change as a partial write. Returns `None` if a full write is needed or cheaper.
 fn encode_delta(before: &Loaded, modified: &Modified<'_>, settings: PartialWrites) -> Option<WriteKind> {
     let group = modified.group;
     // The snapshot names the schema version, so an adopted group needs a full write.
-    if !is_large(group.members.len(), settings) || before.is_adopted {
+    if !is_large(group, settings) || before.is_adopted {
         return None;
     }
     let empty = Delta::new(before.store_version.revision);

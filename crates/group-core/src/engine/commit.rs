@@ -73,7 +73,7 @@ fn build_write(txn: &GroupTxn<'_>, before: &Loaded, has_new_events: bool) -> Wri
         txn.transitions.is_empty() && group.ordering.key_watermark != before.group.ordering.key_watermark;
     let add_history = (txn.version_bumped && has_new_events && !only_changes_held_keys)
         || txn.transitions.iter().any(is_milestone);
-    let is_large = |group: &Group| delta::is_large(group.members.len(), txn.context.settings.partial_writes);
+    let is_large = |group: &Group| delta::is_large(group, txn.context.settings.partial_writes);
     let needs_routing = txn.metadata_changed || before.unrouted_snapshot_len.is_some();
     let mut write = Write {
         in_changelog: is_large(group),

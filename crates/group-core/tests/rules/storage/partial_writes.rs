@@ -69,9 +69,17 @@ fn large_group_writes_only_changed_member() {
 }
 
 #[test]
+fn six_shards_count_as_one_member() {
+    let mut fixture = large();
+    fixture.settings.partial_writes = PartialWrites::new(8 + 32 / 6);
+    report(&mut fixture, "m3", FirstShard::Draining);
+    assert!(matches!(fixture.last_write().unwrap().kind, WriteKind::Partial { .. }));
+}
+
+#[test]
 fn small_group_writes_snapshot() {
     let mut fixture = large();
-    fixture.settings.partial_writes = PartialWrites::new(9);
+    fixture.settings.partial_writes = PartialWrites::new(14);
     report(&mut fixture, "m3", FirstShard::Draining);
     assert!(matches!(fixture.last_write().unwrap().kind, WriteKind::Full { .. }));
     fixture.settings.partial_writes = PartialWrites::new(0);
