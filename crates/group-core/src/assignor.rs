@@ -69,6 +69,7 @@ pub fn assign_with_history(
         })
         .collect();
 
+    let returning_shards: HashSet<u32> = returning.values().flat_map(ShardSet::iter).collect();
     let mut tier_size = 0;
     for end in tiers.iter().copied().chain([u32::MAX]) {
         let added = take_below(&mut remaining, end);
@@ -79,7 +80,7 @@ pub fn assign_with_history(
         set_shares(&mut drafts, tier_size, end);
         for draft in &mut drafts {
             let kept = take_below(&mut draft.undecided, end);
-            let surplus = draft.surplus(&kept, &granted_at, returning);
+            let surplus = draft.surplus(&kept, &granted_at, &returning_shards);
             draft.target.extend(kept.minus(&surplus).iter());
             unassigned.extend(surplus.iter());
         }
@@ -114,18 +115,17 @@ impl Draft<'_> {
         &self,
         kept: &ShardSet,
         granted_at: impl Fn(&str, u32) -> Option<MetadataVersion>,
-        returning: &Targets,
+        returning_shards: &HashSet<u32>,
     ) -> ShardSet {
         let excess = (self.target.len() + kept.len()).saturating_sub(self.share);
         if excess == 0 {
             return ShardSet::new();
         }
-        let returns = |shard| returning.values().any(|former_target| former_target.contains(shard));
         let mut ranked: Vec<_> = kept
             .iter()
             .map(|shard| {
                 let granted_at = granted_at(self.id, shard);
-                (granted_at.is_none(), returns(shard), granted_at, shard)
+                (granted_at.is_none(), returning_shards.contains(&shard), granted_at, shard)
             })
             .collect();
         ranked.sort_unstable();

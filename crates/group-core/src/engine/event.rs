@@ -49,6 +49,8 @@ pub struct DecisionStats {
     pub corrections_restarted: u64,
     /// Holds lifted early.
     pub holds_lifted: u64,
+    /// Parked heartbeats that were compared with the group.
+    pub long_polls_checked: usize,
 }
 
 /// Encodes an entry of the group history. Protocol rules never read it.

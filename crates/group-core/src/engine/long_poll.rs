@@ -141,21 +141,35 @@ impl LongPolls {
 /// Completes polls that are due or whose view changed. `renewed` members sent a newer heartbeat.
 pub(crate) fn complete_ready(
     txn: &mut GroupTxn<'_>,
+    before: &Group,
     long_polls: &LongPolls,
     renewed: &MemberIds<&str>,
 ) -> Vec<HeartbeatResponse> {
-    let may_differ = txn.metadata_changed || txn.group.store_revision != long_polls.revision;
-    let candidates: Vec<&ParkedHeartbeat> = if may_differ {
+    let has_unchecked_writes = before.store_revision != long_polls.revision;
+    let candidates: Vec<&ParkedHeartbeat> = if has_unchecked_writes || may_affect_all(txn, before) {
         long_polls.parked.values().collect()
     } else {
-        // Without a metadata change, only a pending shard can become free. Skipping the other polls
-        // keeps the cost of a steady heartbeat independent of their number.
+        // For a member that has not changed, only a pending shard can become free. Skipping the other
+        // polls keeps the cost of a heartbeat or a handoff independent of their number.
         let always_checked = long_polls.always_checked.iter().map(String::as_str);
-        let candidates: BTreeSet<&str> = always_checked.chain(renewed.iter().copied()).collect();
+        let changed = txn.touched.iter().map(String::as_str).chain(renewed.iter().copied());
+        let candidates: BTreeSet<&str> = always_checked.chain(changed).collect();
         candidates.into_iter().filter_map(|id| long_polls.parked.get(id)).collect()
     };
+    txn.stats.long_polls_checked = candidates.len();
     let is_renewed = |parked: &ParkedHeartbeat| renewed.contains(&parked.request.member_id.as_str());
     candidates.into_iter().filter_map(|parked| try_complete(txn, parked, is_renewed(parked))).collect()
+}
+
+/// Returns whether the transaction may end the polls of members that it has not touched.
+fn may_affect_all(txn: &GroupTxn<'_>, before: &Group) -> bool {
+    let is_limited_to_touched = || {
+        txn.only_touched_members_changed()
+            && !before.is_correcting()
+            && !txn.group.is_correcting()
+            && txn.group.ordering == before.ordering
+    };
+    txn.metadata_changed && !is_limited_to_touched()
 }
 
 /// Returns the response to a parked heartbeat, or `None` if it keeps waiting.

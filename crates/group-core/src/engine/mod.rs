@@ -71,7 +71,8 @@ pub fn decide_with_long_polls(
     controls::end_pauses(&mut txn);
     reconcile::update_target_assignment(&mut txn);
     correction::finish_if_complete(&mut txn);
-    let (replies, long_poll_responses) = build_replies(&mut txn, commands, outcomes, long_polls);
+    let (replies, long_poll_responses) =
+        build_replies(&mut txn, &before.group, commands, outcomes, long_polls);
     longest_lease::store_if_absent(&mut txn);
     commit::finish(txn, before, replies, long_poll_responses)
 }
@@ -121,6 +122,7 @@ fn apply(txn: &mut GroupTxn<'_>, command: &Command) -> Outcome {
 /// Builds the replies. Only a member's last heartbeat in the batch receives its assignment.
 fn build_replies(
     txn: &mut GroupTxn<'_>,
+    before: &Group,
     commands: &[Command],
     outcomes: Vec<Outcome>,
     long_polls: &LongPolls,
@@ -158,7 +160,7 @@ fn build_replies(
     let mut long_poll_responses = if long_polls.is_empty() {
         Vec::new()
     } else {
-        long_poll::complete_ready(txn, long_polls, &responded)
+        long_poll::complete_ready(txn, before, long_polls, &responded)
     };
     // Building a response can grant shards and bump the version, so set the versions last.
     let responses = replies.iter_mut().filter_map(|reply| match reply {

@@ -1,15 +1,16 @@
 //! The working state of one batch of commands.
 
+use std::cell::OnceCell;
 use std::collections::BTreeSet;
 
-use rsc_protocol::{Epoch, FencingToken, MetadataVersion, Timestamp};
+use rsc_protocol::{Epoch, FencingToken, MetadataVersion, ShardSet, Timestamp};
 
 use super::command::Context;
 use super::event::{DecisionStats, Transition};
 use crate::config::{Settings, millis};
 use crate::model::group::Group;
 use crate::model::member::Member;
-use crate::model::member_map::{MemberIds, Targets};
+use crate::model::member_map::{MemberIds, Targets, with_targets};
 use crate::model::size::LiveSize;
 use crate::model::warning::Anomaly;
 
@@ -47,6 +48,8 @@ pub(crate) struct GroupTxn<'c> {
     pub(crate) anomalies: Vec<Anomaly>,
     pub(crate) stats: DecisionStats,
     live_size: Option<LiveSize>,
+    /// See [`Self::awaits_release`].
+    unreleased: OnceCell<ShardSet>,
 }
 
 impl<'c> GroupTxn<'c> {
@@ -72,6 +75,7 @@ impl<'c> GroupTxn<'c> {
             anomalies: Vec::new(),
             stats: DecisionStats::default(),
             live_size: None,
+            unreleased: OnceCell::new(),
         }
     }
 
@@ -166,14 +170,24 @@ impl<'c> GroupTxn<'c> {
     }
 
     pub(crate) fn is_owned_by_another(&self, id: &str, shard: u32) -> bool {
-        self.group.live_members().any(|(other, member)| {
-            let owns = if mutant!(GrantIgnoresGranted) {
-                member.current.contains(shard) || member.revoking.contains_key(&shard)
-            } else {
-                member.owns(shard)
-            };
-            owns && other != id
-        })
+        self.group.live_members().any(|(other, member)| blocks_grant(member, shard) && other != id)
+    }
+
+    /// Returns whether a member owns `shard` although it is not in that member's target.
+    ///
+    /// The members are scanned only once, so call this only while building responses. By then the
+    /// targets are final, and a member gains no shard outside its target.
+    pub(crate) fn awaits_release(&self, shard: u32) -> bool {
+        let scan = || {
+            let mut unreleased = Vec::new();
+            for (_, member, target) in with_targets(self.group.live_members(), &self.group.targets) {
+                let is_in_target = |shard: u32| target.is_some_and(|target| target.contains(shard));
+                let beyond_target = member.iter_ownership().filter(|shard| !is_in_target(*shard));
+                unreleased.extend(beyond_target.filter(|shard| blocks_grant(member, *shard)));
+            }
+            ShardSet::from_iter(unreleased)
+        };
+        self.unreleased.get_or_init(scan).contains(shard)
     }
 
     /// Drops repeated release/grant event pairs, which would otherwise flood the history.
@@ -204,5 +218,14 @@ impl<'c> GroupTxn<'c> {
 
     pub(crate) fn emit(&mut self, transition: Transition) {
         self.transitions.push(transition);
+    }
+}
+
+/// Returns whether `member` keeps `shard` from being granted to another.
+fn blocks_grant(member: &Member, shard: u32) -> bool {
+    if mutant!(GrantIgnoresGranted) {
+        member.current.contains(shard) || member.revoking.contains_key(&shard)
+    } else {
+        member.owns(shard)
     }
 }

@@ -2,6 +2,7 @@
 
 mod batches;
 mod epochs;
+mod long_polls;
 mod ownership;
 mod responses;
 mod validation;
