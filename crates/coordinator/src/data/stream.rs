@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use rsc_actors::error::{CoordinatorError, Result};
 use rsc_actors::storage::catalog::Catalog;
 use rsc_actors::storage::{Storage, index};
-use rsc_group_core::{Group, ShardSet};
+use rsc_group_core::{Group, RoutingState, ShardSet};
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::{ErrorCode, GroupKey};
 use rsc_store::{GroupView, MAX_COPIED_BYTES, StoreError, StreamSettings, report_progress};
 
 use crate::stream::absent_groups;
-use crate::stream::groups::{candidates_for_stream, candidates_in};
+use crate::stream::groups::{add_indexed, candidates_for_stream, candidates_in};
 use crate::stream::managed_keys::ManagedKeys;
 
 /// Number of shards processed concurrently.
@@ -37,25 +37,43 @@ impl Stream {
         let settings =
             catalog.storage.store.stream_settings(prefix).await.map_err(&failed)?.unwrap_or_default();
         let keys = candidates_for_stream(catalog, prefix).await.map_err(&failed)?;
-        Self::load_groups(&catalog.storage, prefix, settings, keys).await
+        Self::load_groups(&catalog.storage, prefix, settings, keys, BTreeMap::new()).await
     }
 
     /// Like [`Self::load`] for a stream with retention, given its entries in an earlier `index`.
     ///
-    /// The settings name the groups that were created since then.
-    pub(super) async fn reload(catalog: &Catalog, prefix: &str, index: &[Vec<GroupKey>]) -> Result<Self> {
+    /// The settings name the groups that were created since then. What `previous` has is read again only
+    /// if the metadata has changed. The result includes the [absent groups](Self::with_absent_groups).
+    pub(super) async fn reload(
+        catalog: &Catalog,
+        prefix: &str,
+        index: &[Vec<GroupKey>],
+        previous: Option<Stream>,
+    ) -> Result<Self> {
         let failed = failed("read a stream", prefix);
         let settings =
             catalog.storage.store.stream_settings(prefix).await.map_err(&failed)?.unwrap_or_default();
         let mut keys = candidates_in(catalog, index.to_vec(), prefix);
-        for name in &settings.groups {
-            let key = GroupKey::new(prefix, name).map_err(CoordinatorError::from_validation)?;
-            let is_listed = keys.iter().any(|candidates| candidates.contains(&key));
-            if !is_listed && catalog.storage.store.index_contains(&key).await.map_err(&failed)? {
-                keys.push(vec![key]);
-            }
+        let named = settings.groups.iter().map(|name| GroupKey::new(prefix, name).map(|key| vec![key]));
+        let named = named.collect::<Result<_, _>>().map_err(CoordinatorError::from_validation)?;
+        add_indexed(catalog, &mut keys, named).await.map_err(&failed)?;
+
+        let storage = &catalog.storage;
+        let Some(previous) = previous else {
+            let stream = Self::load_groups(storage, prefix, settings, keys, BTreeMap::new()).await?;
+            return stream.with_absent_groups(storage, prefix).await;
+        };
+        let versions = previous.versions();
+        let known = previous.groups.into_values().flatten().map(|group| (group.key.clone(), group));
+        let stream = Self::load_groups(storage, prefix, settings, keys, known.collect()).await?;
+        if stream.versions() == versions {
+            return Ok(Stream { absent_groups: previous.absent_groups, ..stream });
         }
-        Self::load_groups(&catalog.storage, prefix, settings, keys).await
+        stream.with_absent_groups(storage, prefix).await
+    }
+
+    fn versions(&self) -> Vec<RoutingState> {
+        self.readable_groups().map(Group::routing_state).collect()
     }
 
     async fn load_groups(
@@ -63,10 +81,20 @@ impl Stream {
         prefix: &str,
         settings: StreamSettings,
         keys: Vec<Vec<GroupKey>>,
+        mut known: BTreeMap<GroupKey, Group>,
     ) -> Result<Self> {
         let failed = failed("read a stream", prefix);
         let mut groups: BTreeMap<String, Result<Group>> = BTreeMap::new();
         for candidates in keys {
+            // Unlike a revision alone, the routing state does not recur after Redis has lost writes.
+            if let Some(group) = candidates.iter().find_map(|key| known.remove(key))
+                && storage.store.read_routing(&group.key).await.map_err(&failed)?
+                    == Some(group.routing_state())
+            {
+                report_progress();
+                groups.insert(group.key.consumer_group().to_owned(), Ok(group));
+                continue;
+            }
             // If a name contains a colon, only readable metadata shows which stream owns the key.
             let unambiguous =
                 candidates.first().filter(|key| key.hash_tag().matches(':').count() == 1).cloned();

@@ -21,7 +21,7 @@ use super::preconditions::{
     check_groups, check_no_correction, check_no_seek, check_resumable, check_target, migration_conflict,
     migration_in_the_way, migration_not_found, rollback_not_allowed,
 };
-use super::reconcile::{PassResult, commit_step, new_migration_id, reconcile};
+use super::reconcile::{Expectation, PassResult, commit_step, new_migration_id, reconcile};
 use super::status::describe_wait;
 use super::{Resizes, dry_run, key_order};
 use crate::admin::validate::check_request;
@@ -222,7 +222,7 @@ async fn scale_locked(
     let mut decision = decide(resizes, prefix, &groups, target, request, now)?;
     // The shard fences can reveal a lost resize, which has to be repaired first.
     if !matches!(decision, Decision::Resume(_)) {
-        groups = reconcile(resizes, prefix, token).await?.groups;
+        groups = reconcile(resizes, prefix, token, Expectation::Work).await?.groups;
         check_groups(prefix, &groups, only_group)?;
         if let Some(running) = migration_in_the_way(&resizes.storage, &groups, request, now) {
             return Err(migration_conflict(prefix, running));
@@ -239,7 +239,7 @@ async fn scale_locked(
         }
     };
     let mark_in_doubt = |error: CoordinatorError| error.with_in_doubt(InDoubt::MigrationProgress(id.clone()));
-    let pass = reconcile(resizes, prefix, token).await.map_err(mark_in_doubt)?;
+    let pass = reconcile(resizes, prefix, token, Expectation::Work).await.map_err(mark_in_doubt)?;
     check_groups(prefix, &pass.groups, only_group)?;
     let is_behind = |group: &&Group| {
         let state = group.migration(&id).map(|migration| migration.state);
@@ -466,7 +466,7 @@ async fn roll_back_locked(
         commit_step(&resizes.actors, &first.key, id, step).await.map_err(relabel)?;
     }
 
-    let pass = reconcile(resizes, prefix, token).await.map_err(mark_in_doubt)?;
+    let pass = reconcile(resizes, prefix, token, Expectation::Work).await.map_err(mark_in_doubt)?;
     let is_behind = |group: &&Group| {
         let migration = group.migration(id);
         migration.is_some_and(|migration| {

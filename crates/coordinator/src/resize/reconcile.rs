@@ -8,7 +8,7 @@ use rsc_actors::error::{CoordinatorError, Result};
 use rsc_actors::storage::provision::provision;
 use rsc_actors::storage::{Storage, fences};
 use rsc_actors::{Actors, Request};
-use rsc_group_core::resize::{Action, DrainCheck, Plan, StreamView, plan_next};
+use rsc_group_core::resize::{Action, DrainCheck, Plan, StreamView, plan_next, published_epoch};
 use rsc_group_core::{Command, Group, Migration, MigrationStep, ShardFence, ShardSet};
 use rsc_protocol::resize::{BlockReason, Retire};
 use rsc_protocol::{ErrorCode, GroupKey, Timestamp};
@@ -17,7 +17,7 @@ use rsc_store::{MutexToken, ShardDeletion, ShardView};
 use super::Resizes;
 use super::drain::{group_names, missing_groups, planner_checks};
 use crate::metrics;
-use crate::stream::groups::load_stream_groups;
+use crate::stream::groups::{load_known_groups, load_stream_groups};
 use crate::stream::stream_lock::{self, MutexKeepAlive};
 use crate::stream::{absent_groups, layouts, managed_keys};
 
@@ -34,18 +34,39 @@ pub(super) struct PassResult {
     pub(super) now: Timestamp,
 }
 
+/// What a pass expects to find.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Expectation {
+    /// Probably nothing, as for each stream after a start. The pass reads the group index only if the
+    /// groups that this instance knows need more than a check of their fences. Any other group causes
+    /// another pass when it is discovered.
+    Settled,
+    /// Steps to execute, which must include every group.
+    Work,
+}
+
 /// Executes every migration step that is ready.
 ///
 /// # Errors
 /// Stops at the first error. Committed steps remain, and the next pass resumes after them.
-pub(super) async fn reconcile(resizes: &Resizes, prefix: &str, token: &MutexToken) -> Result<PassResult> {
+pub(super) async fn reconcile(
+    resizes: &Resizes,
+    prefix: &str,
+    token: &MutexToken,
+    expected: Expectation,
+) -> Result<PassResult> {
     let mutexes = MutexKeepAlive { stream: (prefix, token), groups: Vec::new() };
-    let result = mutexes.run(&resizes.storage, Box::pin(run_steps(resizes, prefix, token))).await;
+    let result = mutexes.run(&resizes.storage, Box::pin(run_steps(resizes, prefix, token, expected))).await;
     metrics::migration_pass(if result.is_ok() { "done" } else { "failed" });
     result
 }
 
-async fn run_steps(resizes: &Resizes, prefix: &str, token: &MutexToken) -> Result<PassResult> {
+async fn run_steps(
+    resizes: &Resizes,
+    prefix: &str,
+    token: &MutexToken,
+    mut expected: Expectation,
+) -> Result<PassResult> {
     let mut checks = BTreeMap::new();
     let mut fences = BTreeMap::new();
     // Unused shards whose fences count as absent, because they could not be read.
@@ -53,7 +74,10 @@ async fn run_steps(resizes: &Resizes, prefix: &str, token: &MutexToken) -> Resul
     let new_migration_id = new_migration_id();
     let mut iterations = 0;
     loop {
-        let groups = load_stream_groups(&resizes.catalog, prefix).await?;
+        let groups = match expected {
+            Expectation::Settled => load_known_groups(&resizes.catalog, prefix).await?,
+            Expectation::Work => load_stream_groups(&resizes.catalog, prefix).await?,
+        };
         let now = resizes.storage.redis_time(prefix).await?;
         layouts::check_plausible(&resizes.storage, prefix, &groups, &fences, now)?;
         let view = StreamView {
@@ -65,6 +89,10 @@ async fn run_steps(resizes: &Resizes, prefix: &str, token: &MutexToken) -> Resul
             fresh_id: &new_migration_id,
         };
         let next = plan_next(&view);
+        if expected == Expectation::Settled && has_work(&view, &next) {
+            expected = Expectation::Work;
+            continue;
+        }
         iterations += 1;
         if next.actions.is_empty() || iterations > MAX_ITERATIONS {
             return Ok(PassResult { groups, next, now });
@@ -120,6 +148,17 @@ async fn run_steps(resizes: &Resizes, prefix: &str, token: &MutexToken) -> Resul
             }
         }
     }
+}
+
+/// Returns whether a stream needs more than the fences of a layout that one of its groups has published.
+fn has_work(view: &StreamView<'_>, next: &Plan) -> bool {
+    let published = published_epoch(view.groups);
+    let is_fence_check =
+        |action: &Action| matches!(action, Action::RaiseFences { .. } | Action::ReadFences(_));
+    view.groups.iter().any(|group| group.active_resharding_id.is_some())
+        || view.fences.values().filter_map(|fence| fence.layout).any(|layout| layout.epoch > published)
+        || !next.waits_for.is_empty()
+        || !next.actions.iter().all(is_fence_check)
 }
 
 /// Reads the fences of shards that no group uses, and leaves out those that cannot be read.

@@ -18,7 +18,7 @@ use rsc_store::confirmed;
 use tokio::sync::{Notify, Semaphore, mpsc};
 
 use super::Resizes;
-use super::reconcile::{PassResult, reconcile};
+use super::reconcile::{Expectation, PassResult, reconcile};
 
 const MAX_CONCURRENT_STREAMS: usize = 4;
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -85,9 +85,10 @@ impl Resizes {
         // Do not sleep through a long wait: a peer may start a rollback and then die.
         let max_sleep = settings.index_refresh_interval.max(MIN_POLL_INTERVAL);
         let mut backoff = Backoff::new(poll_interval * 2, MAX_RETRY_DELAY);
+        let mut expected = Expectation::Settled;
         while let Some(guard) = shutdown.try_guard() {
             watch.rerun.store(false, Ordering::SeqCst);
-            let result = self.try_pass(&prefix).await;
+            let result = self.try_pass(&prefix, expected).await;
             drop(guard);
             let delay = match result {
                 Ok(Some(pass)) if pass.next.is_settled() => {
@@ -102,6 +103,7 @@ impl Resizes {
                     MIN_POLL_INTERVAL
                 }
                 Ok(Some(pass)) => {
+                    expected = Expectation::Work;
                     backoff.reset();
                     watch.set_blocker(&prefix, pass.next.waits_for);
                     pass.next.wake_at.map_or(poll_interval, |at| {
@@ -110,6 +112,7 @@ impl Resizes {
                 }
                 Ok(None) => poll_interval,
                 Err(error) => {
+                    expected = Expectation::Work;
                     watch.set_blocker(&prefix, error.with_in_doubt(None).to_string());
                     backoff.next_delay()
                 }
@@ -124,10 +127,10 @@ impl Resizes {
     }
 
     /// Runs one pass. Returns `None` if the stream mutex is taken.
-    async fn try_pass(&self, prefix: &str) -> Result<Option<PassResult>> {
+    async fn try_pass(&self, prefix: &str, expected: Expectation) -> Result<Option<PassResult>> {
         let Ok(_permit) = self.watches.permits.acquire().await else { return Ok(None) };
         let Some(token) = self.locks.try_lock(prefix).await? else { return Ok(None) };
-        let result = confirmed(reconcile(self, prefix, &token)).await;
+        let result = confirmed(reconcile(self, prefix, &token, expected)).await;
         self.locks.unlock(prefix, token).await;
         result.map(Some)
     }

@@ -62,13 +62,17 @@ pub(crate) async fn find_unmanaged(
         return Ok(BTreeMap::new());
     };
     let failed = |error| CoordinatorError::store_logged(&error, "find unmanaged groups", prefix);
-    let shards = ShardSet::from(0..shard_count);
-    let counters =
-        messages.shard_counters(prefix, &shards, CounterOptions::default()).await.map_err(failed)?;
-    let is_coordinated = |name: &str| groups.iter().any(|group| group.key.consumer_group() == name);
-    let names = counters.get(&0).into_iter().flat_map(|first| first.groups.keys());
+    let options = CounterOptions::default();
+    let first_shard = messages.shard_counters(prefix, &[0].into(), options).await.map_err(failed)?;
+    let mut names: Vec<&String> = first_shard.values().flat_map(|first| first.groups.keys()).collect();
+    names.retain(|name| groups.iter().all(|group| group.key.consumer_group() != *name));
     let mut absent = BTreeMap::new();
-    for name in names.filter(|name| !is_coordinated(name)) {
+    if names.is_empty() {
+        return Ok(absent);
+    }
+    let shards = ShardSet::from(0..shard_count);
+    let counters = messages.shard_counters(prefix, &shards, options).await.map_err(failed)?;
+    for name in names {
         let lacking = shards_without(name, &counters);
         if lacking.iter().next().is_some_and(|first| first >= fewest) {
             absent.insert(name.clone(), lacking);

@@ -134,6 +134,8 @@ struct TrimPass<'p> {
     epoch: u64,
     batches: usize,
     holders: BTreeMap<u32, TrimHolder>,
+    /// The stream as the last batch has read it.
+    stream: Option<Stream>,
 }
 
 /// How far the current stage has trimmed each shard.
@@ -169,6 +171,7 @@ impl<'p> TrimPass<'p> {
             epoch: 0,
             batches: 0,
             holders: BTreeMap::new(),
+            stream: None,
         }
     }
 
@@ -187,8 +190,7 @@ impl<'p> TrimPass<'p> {
     }
 
     async fn run_locked(&mut self, index: &[Vec<GroupKey>], token: MutexToken) -> Result<()> {
-        let stream = Stream::reload(&self.data.catalog, self.prefix, index).await?;
-        let stream = stream.with_absent_groups(&self.data.storage, self.prefix).await?;
+        let stream = Stream::reload(&self.data.catalog, self.prefix, index, self.stream.take()).await?;
         // The stream mutex keeps this instance's other passes out until the progress is back.
         let streams = &self.data.trim_progress.0;
         let mut progress = streams.lock().remove(self.prefix).unwrap_or_default();
@@ -199,6 +201,7 @@ impl<'p> TrimPass<'p> {
         if matches!(self.goal, Goal::Window) && (self.stages.is_empty() || self.batches == MAX_BATCHES) {
             self.data.held.record(self.prefix, summarize_holders(&stream, self.holders.clone()));
         }
+        self.stream = Some(stream);
         Ok(())
     }
 
