@@ -2,11 +2,13 @@
 
 use std::process::Stdio;
 
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use rsc_protocol::ErrorCode;
 use rsc_protocol::hash::shard_of;
 use rsc_protocol::resize::MigrationState;
 use rsc_protocol::search::{KeyMessage, MessageState, SearchResponse};
-use rsc_testkit::{Cli, DEADLINE, monitoring_path};
+use rsc_testkit::{Cli, DEADLINE, Daemon, monitoring_path};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, BufReader};
 
@@ -46,10 +48,16 @@ impl Fixture {
 
     /// Runs every step of a search, and returns the responses.
     async fn search(&self, query: &str) -> Vec<SearchResponse> {
+        self.search_on(&[&self.daemon], query).await
+    }
+
+    /// Like [`Self::search`], with instances that take turns.
+    async fn search_on(&self, instances: &[&Daemon], query: &str) -> Vec<SearchResponse> {
         let mut responses: Vec<SearchResponse> = Vec::new();
         let mut path = self.search_path(query);
         loop {
-            let response: SearchResponse = self.daemon.api().get(&path).await.parse();
+            let instance = instances[responses.len() % instances.len()];
+            let response: SearchResponse = instance.api().get(&path).await.parse();
             let next = response.next.clone();
             responses.push(response);
             let Some(next) = next else { return responses };
@@ -168,12 +176,46 @@ async fn keeps_the_states_of_more_dead_letters_than_fit_into_a_cursor() {
 
     let found = fixture.find(&format!("key={key}&limit=40&to=1")).await;
     assert!(found.iter().map(|row| row.message.id.sequence).eq((1..=300).rev()));
-    for KeyMessage { message, status, .. } in found {
+    for KeyMessage { message, status, .. } in &found {
         let remainder = message.id.sequence % 3;
         let is_dead = status.state == Some(MessageState::DeadLettered);
         let actual = (is_dead, status.dead_letter_id.is_some(), status.redriven_as.is_some());
         assert_eq!(actual, (remainder != 0, remainder == 1, remainder == 2), "{}", message.id);
     }
+
+    // An instance has only the notes of its own steps.
+    let peer = super::start(&fixture.redis);
+    let query = format!("key={key}&limit=40&to=1");
+    for instances in [&[&fixture.daemon, &peer][..], &[&fixture.daemon, &peer, &peer, &peer]] {
+        let pages = fixture.search_on(instances, &query).await;
+        assert_eq!(Vec::from_iter(pages.into_iter().flat_map(|page| page.messages)), found);
+    }
+}
+
+#[tokio::test]
+async fn examines_each_dead_letter_once_even_if_a_page_is_repeated() {
+    let fixture = Fixture::new().await;
+    let key = moving_key();
+    let script = "for i = 1, 300 do
+        redis.call('XADD', KEYS[2], '*', 'rsc-stream', KEYS[1], 'rsc-id', '1-' .. i, 'rsc-key', ARGV[1])
+      end
+      redis.call('XSETID', KEYS[1], '1-300')";
+    fixture.redis.exec(&["EVAL", script, "2", "orders:1", DLQ, &key]);
+    // The response's own count stops at the number of entries.
+    let examined = |page: &SearchResponse| {
+        let cursor = URL_SAFE_NO_PAD.decode(page.next.as_ref().unwrap()).unwrap();
+        serde_json::from_slice::<Value>(&cursor).unwrap()["Next"]["scanned"].as_u64().unwrap()
+    };
+
+    let query = format!("key={key}&limit=100");
+    let pages = fixture.search(&query).await;
+    assert_eq!(pages.iter().map(|page| page.messages.len()).sum::<usize>(), 300);
+    assert_eq!(examined(&pages[pages.len() - 2]), 300);
+
+    let path = fixture.search_path(&format!("{query}&cursor={}", pages[0].next.as_ref().unwrap()));
+    let repeated: SearchResponse = fixture.daemon.api().get(&path).await.parse();
+    assert_eq!(repeated.messages[0], pages[1].messages[0]);
+    assert_eq!(examined(&repeated), 300);
 }
 
 #[tokio::test]

@@ -25,7 +25,7 @@ use rsc_store::{HistoryPage, MessagePage, MessageRange, MessageStore, ShardView,
 use tokio::sync::Semaphore;
 
 use super::pending::{self, MessageKeys};
-use super::search::{Search, SearchQuery};
+use super::search::{SavedNotes, Search, SearchQuery};
 use super::{condition, key_status, ordering, views};
 use crate::metrics;
 use crate::stream::groups::{load_group, load_stream_groups};
@@ -55,6 +55,7 @@ pub struct StreamReader {
     waits: Cache<GroupVersion, Arc<OrderStatus>>,
     pending: Cache<GroupVersion, Arc<PendingResponse>>,
     message_keys: MessageKeys,
+    saved_notes: SavedNotes,
     messages: Cache<(String, u32, MessageRange), Arc<MessagePage>>,
     histories: Cache<(GroupKey, Option<EntryId>, usize), Arc<HistoryPage>>,
 }
@@ -89,6 +90,7 @@ impl StreamReader {
             waits: group_cache(),
             pending: group_cache(),
             message_keys: MessageKeys::new(),
+            saved_notes: SavedNotes::default(),
             messages,
             histories,
         }
@@ -238,7 +240,9 @@ impl StreamReader {
         } else {
             Arc::default()
         };
-        self.limited("search", key, search.run(&self.storage, &all_shards)).await.map(Arc::unwrap_or_clone)
+        self.limited("search", key, search.run(&self.storage, &self.saved_notes, &all_shards))
+            .await
+            .map(Arc::unwrap_or_clone)
     }
 
     /// Returns up to `limit` history entries older than `before`, newest first.

@@ -1,4 +1,6 @@
 //! The state of a search between two steps. The caller keeps it, so any instance can run the next step.
+//!
+//! A cursor has room for only a few notes. The others are [saved](super::saved_notes), or collected again.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +11,7 @@ use rsc_protocol::search::MessageRef;
 use serde::{Deserialize, Serialize};
 
 /// Keeps a cursor below the 8 KiB that proxies allow for a URL.
-const MAX_CARRIED_NOTES: usize = 64;
+pub(super) const MAX_CARRIED_NOTES: usize = 64;
 
 /// The position of a message in the order of the search: its ID, then its shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -135,12 +137,15 @@ impl Notes {
         self.dropped
     }
 
-    /// Keeps only the notes that are needed first, starting at `unreturned`.
-    pub(super) fn shrink(&mut self, unreturned: Position) {
-        self.by_message.retain(|message, _| *message <= unreturned);
-        while self.by_message.len() > MAX_CARRIED_NOTES {
-            self.dropped = self.by_message.pop_first().map(|(message, _)| message);
-        }
+    pub(super) fn len(&self) -> usize {
+        self.by_message.len()
+    }
+
+    /// Returns the `count` notes that are needed first, starting at `unreturned`.
+    pub(super) fn first(&self, count: usize, unreturned: Position) -> Notes {
+        let mut needed = self.by_message.range(..=unreturned).rev().map(|(message, note)| (*message, *note));
+        let by_message = needed.by_ref().take(count).collect();
+        Notes { by_message, dropped: needed.next().map(|(message, _)| message).or(self.dropped) }
     }
 }
 

@@ -6,6 +6,7 @@
 //! when it reaches the message.
 
 mod cursor;
+mod saved_notes;
 mod shards;
 mod status;
 mod step;
@@ -21,6 +22,8 @@ use rsc_protocol::search::SearchResponse;
 use rsc_store::{MessageStore, ShardView, StoreError};
 
 use self::cursor::{Cursor, Ends, Notes, Position, Progress};
+pub(super) use self::saved_notes::SavedNotes;
+use self::saved_notes::SearchId;
 use self::step::Step;
 use crate::stream::managed_keys::ManagedKeys;
 
@@ -76,6 +79,7 @@ impl<'a> Search<'a> {
     pub(super) async fn run(
         &self,
         storage: &Storage,
+        saved_notes: &SavedNotes,
         all_shards: &BTreeMap<u32, ShardView>,
     ) -> Result<SearchResponse, StoreError> {
         let Search { messages, group, query, .. } = *self;
@@ -111,7 +115,10 @@ impl<'a> Search<'a> {
         }
 
         let follow = Cursor::Follow(progress.ends.clone()).encode();
-        let result = Step::new(self, &scope, &mut progress).run().await?;
+        let id = SearchId::new(&group.key, query, &progress);
+        let newest_noted = saved_notes.restore(&id, &mut progress);
+        let result = Step::new(self, &scope, &mut progress, newest_noted).run().await?;
+        saved_notes.save(id, &mut progress, newest_noted);
         Ok(SearchResponse {
             messages: result.messages,
             shards: scope.keys().copied().collect(),

@@ -70,6 +70,8 @@ pub(super) struct Step<'a> {
     /// The highest ID to search in each shard.
     scope: &'a BTreeMap<u32, EntryId>,
     progress: &'a mut Progress,
+    /// The newest message to take notes on.
+    newest_noted: Position,
     page: Vec<KeyMessage>,
     page_bytes: usize,
 }
@@ -79,8 +81,9 @@ impl<'a> Step<'a> {
         search: &'a Search<'a>,
         scope: &'a BTreeMap<u32, EntryId>,
         progress: &'a mut Progress,
+        newest_noted: Position,
     ) -> Self {
-        Step { search, scope, progress, page: Vec::new(), page_bytes: 0 }
+        Step { search, scope, progress, newest_noted, page: Vec::new(), page_bytes: 0 }
     }
 
     pub(super) async fn run(mut self) -> Result<StepResult, StoreError> {
@@ -100,7 +103,6 @@ impl<'a> Step<'a> {
             Stop::At(position) => {
                 self.progress.unexamined = position;
                 self.progress.unreturned = self.progress.unreturned.min(position);
-                self.progress.notes.shrink(self.progress.unreturned);
             }
             Stop::OutOfNotes(position) => self.progress.start_next_pass(position),
         }
@@ -140,7 +142,9 @@ impl<'a> Step<'a> {
             let unread = self.progress.unexamined.highest_id_in(shard).map(|highest| highest.min(end));
             readers.insert(self.refill(Reader { shard, found: VecDeque::new(), unread }).await?);
         }
-        let mut unvisited = Bound::Included(self.progress.unexamined);
+        // There can be notes on messages that have been returned.
+        let first_wanted = self.progress.unexamined.min(self.progress.unreturned);
+        let mut unvisited = Bound::Included(first_wanted);
         let mut has_advanced = false;
         loop {
             let next = readers.newest().max(self.progress.notes.newest_in((Bound::Unbounded, unvisited)));
@@ -170,7 +174,9 @@ impl<'a> Step<'a> {
                 }
                 self.page.push(row);
             }
-            unvisited = Bound::Excluded(position);
+            if position <= first_wanted {
+                unvisited = Bound::Excluded(position);
+            }
         }
     }
 
@@ -211,19 +217,21 @@ impl<'a> Step<'a> {
 
     /// Returns whether the search has yet to return a message at `position`.
     fn is_wanted(&self, position: Position) -> bool {
+        position <= self.progress.unreturned && self.is_searched(position)
+    }
+
+    fn is_searched(&self, position: Position) -> bool {
         let Position(id, shard) = position;
         let is_present_at_start = match self.progress.ends.shards.get(&shard) {
             Some(end) => id <= *end,
             // Only the dead letters of such a shard are found, and the first search has returned them.
             None => self.progress.follows.is_none(),
         };
-        is_present_at_start
-            && position <= self.progress.unreturned
-            && self.lowest_id_in(shard).is_some_and(|lowest| id >= lowest)
+        is_present_at_start && self.lowest_id_in(shard).is_some_and(|lowest| id >= lowest)
     }
 
     fn note(&mut self, message: Position, note: Note) {
-        if self.is_wanted(message) {
+        if message <= self.newest_noted && self.is_searched(message) {
             self.progress.has_copies |= matches!(note, Note::RedrivenAs(_));
             self.progress.notes.add(message, note);
         }
