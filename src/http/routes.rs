@@ -92,7 +92,7 @@ pub(super) fn table() -> Vec<Route> {
         monitoring(AUDIT, "/audit").filtered().query(&["limit", "before", "list"]).get(audit::read),
         monitoring("groups", "/groups")
             .filtered()
-            .query(&["stream", "limit", "after"])
+            .query(&["stream", "limit", "after", "top", "prefer"])
             .get(monitoring::groups),
         monitoring("lag", "/lag").filtered().query(&["stream", "limit"]).get(lag::list),
         data("group_lag", &monitored("/lag")).get(lag::group),

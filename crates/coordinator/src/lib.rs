@@ -59,7 +59,7 @@ pub use query::Queries;
 pub use query::group::{GroupSnapshot, ListedGroup};
 pub use query::health::{GroupHealth, GroupOverview};
 pub use query::key_status::KeyViews;
-pub use query::list::{GroupList, GroupQuery};
+pub use query::list::{GroupList, GroupQuery, TopQuery};
 pub use query::lookup::StreamFilter;
 pub use query::routing::Routing;
 pub use query::search::SearchQuery;

@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::ErrorCode;
 use crate::admin::GroupResponse;
+use crate::lag::Rate;
 use crate::memory::MemoryProblem;
 use crate::open_enum::open_enum;
 
@@ -219,6 +220,39 @@ pub struct GroupList {
     /// Pass as `after` to get the next page. Absent on the last page.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next: Option<String>,
+    /// The groups that `top` has left out. Absent if there are none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub omitted: Option<OmittedGroups>,
+}
+
+/// Totals of the groups that a list leaves out, from their latest lag samples.
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct OmittedGroups {
+    /// The number of groups.
+    pub count: usize,
+    /// The number of groups whose worst problem is an error.
+    pub with_errors: usize,
+    /// The number of groups whose worst problem is a warning.
+    pub with_warnings: usize,
+    /// The number of groups that have no sample yet.
+    pub unsampled: usize,
+    /// The sum of their lags.
+    pub lag: u64,
+    /// Whether `lag` is a lower bound.
+    pub lag_is_at_least: bool,
+    /// The sum of their dead letters.
+    pub dead_letters: u64,
+    /// Messages published per second to the streams of which no group is listed.
+    #[cfg_attr(feature = "openapi", schema(value_type = f64))]
+    pub publish_rate: Rate,
+    /// Messages acknowledged per second.
+    #[cfg_attr(feature = "openapi", schema(value_type = f64))]
+    pub ack_rate: Rate,
+    /// Dead letters added per second.
+    #[cfg_attr(feature = "openapi", schema(value_type = f64))]
+    pub dead_letter_rate: Rate,
 }
 
 impl GroupList {

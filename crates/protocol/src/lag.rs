@@ -105,7 +105,7 @@ pub struct LagPoint {
 }
 
 /// Messages per second.
-#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Rate(pub f64);
 

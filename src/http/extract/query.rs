@@ -91,11 +91,16 @@ impl Query {
 
     /// Returns the `limit` parameter of a route that is not paged by default.
     pub(crate) fn optional_limit(&self) -> Result<Option<usize>, ApiError> {
-        let Some(text) = self.get("limit") else { return Ok(None) };
+        self.count("limit")
+    }
+
+    /// Parses an optional parameter as a number of list items.
+    pub(crate) fn count(&self, name: &str) -> Result<Option<usize>, ApiError> {
+        let Some(text) = self.get(name) else { return Ok(None) };
         let limit = parse_unsigned(text).filter(|limit| (1..=MAX_LIMIT).contains(limit));
         limit
             .map(Some)
-            .ok_or_else(|| invalid_parameter("limit", text, &format!("a whole number from 1 to {MAX_LIMIT}")))
+            .ok_or_else(|| invalid_parameter(name, text, &format!("a whole number from 1 to {MAX_LIMIT}")))
     }
 }
 

@@ -3,7 +3,7 @@
 use actix_web::web::Data;
 use actix_web::{HttpRequest, HttpResponse};
 use rsc_coordinator::diagnostics;
-use rsc_coordinator::{CoordinatorSettings, GroupQuery};
+use rsc_coordinator::{CoordinatorSettings, GroupQuery, TopQuery};
 use rsc_protocol::GroupKey;
 use rsc_protocol::instance::Compatibility;
 use rsc_protocol::problems::Problem;
@@ -51,20 +51,24 @@ pub(crate) async fn compatibility(state: Data<AppState>) -> HttpResponse {
     json_response(HttpResponse::Ok(), &body)
 }
 
-/// `GET /monitoring/groups`. Without `limit`, returns the whole list.
+/// `GET /monitoring/groups`. Without `limit` or `top`, returns the whole list.
 pub(crate) async fn groups(
     request: HttpRequest,
     streams: Streams,
     state: Data<AppState>,
 ) -> Result<HttpResponse, ApiError> {
     let query = Query::of(&request)?;
+    let top = top_query(&query)?;
     let parameter = |name| query.get(name).map(str::to_owned);
     let query =
         GroupQuery { stream: parameter("stream"), after: parameter("after"), limit: query.optional_limit()? };
     let shows_message_data = may_see_messages(&request, &state);
     background_json(&state.coordinator, move |coordinator| async move {
-        let mut list =
-            diagnostics::group_list(&coordinator, &query, &|stream| streams.allows(stream)).await?;
+        let allows = |stream: &str| streams.allows(stream);
+        let mut list = match &top {
+            Some(top) => diagnostics::top_groups(&coordinator, top, &allows).await?,
+            None => diagnostics::group_list(&coordinator, &query, &allows).await?,
+        };
         if shows_message_data {
             for group in &mut list.groups {
                 let Ok(key) = GroupKey::new(&group.stream_prefix, &group.consumer_group) else { continue };
@@ -74,6 +78,17 @@ pub(crate) async fn groups(
         Ok(list)
     })
     .await
+}
+
+fn top_query(query: &Query) -> Result<Option<TopQuery>, ApiError> {
+    let prefer = query.get("prefer");
+    let Some(count) = query.count("top")? else {
+        return if prefer.is_some() { Err(ApiError::invalid("prefer requires top")) } else { Ok(None) };
+    };
+    if let Some(other) = ["stream", "limit", "after"].into_iter().find(|name| query.get(name).is_some()) {
+        return Err(ApiError::invalid(format!("top and {other} cannot be combined")));
+    }
+    Ok(Some(TopQuery { count, prefer: prefer.unwrap_or_default().to_owned() }))
 }
 
 /// `GET /monitoring/streams/{p}/groups/{g}`.

@@ -335,6 +335,12 @@ fn in_query(route: &RouteSpec, name: &str) -> (&'static str, Value) {
             "Page size. Without it, the whole list is returned.",
             json!({"type": "integer", "minimum": 1, "maximum": query::MAX_LIMIT}),
         ),
+        "top" => (
+            "Read only this many groups, those that most need attention, and add up the others in `omitted`. \
+             Excludes `stream`, `limit` and `after`.",
+            json!({"type": "integer", "minimum": 1, "maximum": query::MAX_LIMIT}),
+        ),
+        "prefer" => ("With `top`, select the groups whose `stream/group` contains this text first.", text),
         "key" if route.name == "dead_letters" => ("Return only dead letters with this key.", text),
         "id" if route.name == "dead_letters" => {
             ("Return only this dead letter. Excludes `after`.", message_id())

@@ -149,6 +149,81 @@ async fn pages_contain_every_entry_once() {
     api.get(&format!("{GROUPS}?limit=0")).await.expect_error(ErrorCode::InvalidRequest);
 }
 
+#[tokio::test]
+async fn creation_sees_a_peers_groups_without_reading_a_large_index_again() {
+    let redis = RedisServer::start();
+    let (daemon, peer) = (start_quiet(&redis, "30s"), start_quiet(&redis, "30s"));
+    let (api, peer) = (daemon.api(), peer.api());
+    let create = async |path: &str| {
+        let created = api.post(&format!("/coord/v1/streams/{path}"), &json!({"requestedBy": "test"})).await;
+        created.success()["shardCount"].clone()
+    };
+    // A copy of this index is used for 10 s.
+    let fill = "for i = 1, 100000 do redis.call('SADD', KEYS[1], i) end";
+    redis.exec(&["EVAL", fill, "1", &Keys::default().groups()]);
+    create("first/groups/a").await;
+    Stream::create(&peer, "orders", 3, &["a"]).await;
+    // A stream whose shards exist gets no settings, which would name its groups.
+    redis.exec(&["XADD", "adopted:0", "*", "n", "1"]);
+    Stream::create(&peer, "adopted", 5, &["a"]).await;
+
+    redis.exec(&["CONFIG", "RESETSTAT"]);
+    assert_eq!(create("orders/groups/b").await, 3);
+    create("new/groups/a").await;
+    create("new/groups/b").await;
+    // Meanwhile, the second group has started a comparison of the stream's groups.
+    create("new/groups/c").await;
+    assert_eq!(redis.call_count("smembers"), 0);
+    assert_eq!(create("adopted/groups/b").await, 5);
+}
+
+#[tokio::test]
+async fn retention_loads_a_group_once_however_many_shards_it_has() {
+    let redis = RedisServer::start();
+    let daemon = Daemon::redis(&redis).long_lease().set("coordination", "index-refresh-interval", "1h");
+    let daemon = daemon.set("lag", "sample-interval", "1m").set("lag", "stall-timeout", "10m").start();
+    let api = daemon.api();
+    let mut loads = Vec::new();
+    for (stream, shards) in [("few", 2), ("many", 600)] {
+        Stream::create(&api, stream, shards, &["g"]).await;
+        redis.remove_retention();
+        let last_shard = format!("{stream}:{}", shards - 1);
+        redis.exec(&["XADD", &last_shard, "1-1", "n", "1"]);
+        redis.exec(&["XGROUP", "SETID", &last_shard, "g", "$"]);
+        redis.exec(&["CONFIG", "RESETSTAT"]);
+        let window = json!({"windowMs": 0, "requestedBy": "test", "reason": "test"});
+        api.post(&format!("/coord/v1/streams/{stream}/retention"), &window).await.success();
+        wait_until("the pass ends", async || redis.query::<u64>(&["XLEN", &last_shard]) == 0).await;
+        // Only a load of a group sends this command.
+        loads.push(redis.call_count("pttl"));
+    }
+    assert_eq!(loads[0], loads[1]);
+}
+
+#[tokio::test]
+async fn top_reads_only_the_groups_that_most_need_attention() {
+    let redis = RedisServer::start();
+    let daemon = start_quiet(&redis, "30s");
+    let api = daemon.api();
+    create_groups(&api, 1).await;
+    Member::new(&api, &GroupKey::new("s00", "g48").unwrap(), "m").heartbeat().await;
+    for (query, expected) in [("top=2", ["g00", "g48"]), ("top=2&prefer=S00/G17", ["g17", "g48"])] {
+        let list: GroupList = api.get(&format!("{GROUPS}?{query}")).await.parse();
+        assert_eq!(Vec::from_iter(list.groups.iter().map(|group| &group.consumer_group)), expected);
+        assert_eq!(list.omitted.unwrap().count, 48);
+    }
+    let whole: GroupList = api.get(&format!("{GROUPS}?top=50")).await.parse();
+    assert_eq!((whole.groups.len(), whole.omitted), (50, None));
+
+    // All groups together have about 60 KB.
+    let top = async || drop(api.get(&format!("{GROUPS}?top=2")).await.success());
+    let bytes = cost(&redis, async || {}, top).await;
+    assert!(bytes < 10_000, "{bytes}");
+    for query in ["top=0", "top=2&limit=2", "prefer=g"] {
+        api.get(&format!("{GROUPS}?{query}")).await.expect_error(ErrorCode::InvalidRequest);
+    }
+}
+
 mod paired {
     use super::*;
 

@@ -53,6 +53,17 @@ pub struct GroupHealth {
     pub checked: BTreeSet<GroupKey>,
 }
 
+/// Returns a sort key that is lowest for the entries that most need attention. `flow` ranks a group by lag.
+pub(super) fn attention(
+    queries: &Queries,
+    entry: &Entry,
+    flow: impl Fn(&GroupKey) -> Severity,
+) -> (bool, Severity, Urgency) {
+    let urgency = urgency(queries, entry);
+    let flow = entry.candidates.iter().map(flow).fold(Severity::Info, Severity::min);
+    (urgency != Urgency::Unhealthy, flow, urgency)
+}
+
 /// Ranks an entry by its last read and the state of its actor.
 fn urgency(queries: &Queries, entry: &Entry) -> Urgency {
     // The index refresh starts no actor for missing or corrupt metadata.
@@ -146,11 +157,7 @@ impl Queries {
             index.entries.iter().filter(|entry| !entry.candidates.is_empty()).collect();
         entries.dedup_by_key(|entry| &entry.position);
         // Ties keep their order, so that successive scrapes select the same groups.
-        entries.sort_by_cached_key(|entry| {
-            let urgency = urgency(self, entry);
-            let flow = entry.candidates.iter().map(&flow).fold(Severity::Info, Severity::min);
-            (urgency != Urgency::Unhealthy, flow, urgency)
-        });
+        entries.sort_by_cached_key(|entry| attention(self, entry, &flow));
         let mut visit = |key: GroupKey, metadata: Result<Group>| {
             let actor = self.catalog.registry.status(&key, &self.storage.settings.instance_id);
             let snapshot = metadata.map(|group| self.snapshot_of(group, clock, None));

@@ -5,10 +5,14 @@ use std::time::Duration;
 
 use futures_util::TryStreamExt;
 use rsc_actors::error::Result;
+use rsc_actors::storage::index_cache::Entry;
+use rsc_protocol::GroupKey;
 use rsc_protocol::admin::GroupResponse;
+use rsc_protocol::problems::Severity;
 
 use super::Queries;
 use super::group::ListedGroup;
+use super::health::attention;
 use super::last_reads::Row;
 use super::lookup::{EntryState, StreamFilter, is_visible, lookup_all, may_be_visible, store_error};
 use crate::health::blocked;
@@ -27,6 +31,15 @@ pub struct GroupQuery {
     pub after: Option<String>,
     /// The maximum number of groups and missing entries together; at least 1.
     pub limit: Option<usize>,
+}
+
+/// Selects the groups that most need attention.
+#[derive(Clone, Debug)]
+pub struct TopQuery {
+    /// The maximum number of groups and missing entries together.
+    pub count: usize,
+    /// Groups whose `stream/group` contains this text, in any case, are selected before all others.
+    pub prefer: String,
 }
 
 impl Queries {
@@ -48,14 +61,64 @@ impl Queries {
             None => self.catalog.index.read(Duration::ZERO).await,
         };
         let index = index.map_err(|error| store_error(&self.storage, error))?;
-        let stream = query.stream.as_deref();
-        let entries = index.select(stream, query.after.as_deref());
+        let entries = index.select(query.stream.as_deref(), query.after.as_deref());
         let is_large = query.limit.is_none() && entries.len() > LARGE_LIST;
         let _permit = if is_large { self.full_lists.acquire().await.ok() } else { None };
-        let now = self.storage.store.ping().await.map_err(|error| store_error(&self.storage, error))?;
+        let entries = entries.iter().filter(|entry| may_be_visible(entry, allows));
+        self.read_page(entries, query, allows, summarize).await
+    }
 
-        let mut lookups =
-            pin!(lookup_all(self, entries.iter().filter(|entry| may_be_visible(entry, allows))));
+    /// Like [`Self::list`], but reads only the groups that `query` selects. Also returns the others.
+    ///
+    /// The groups are ranked from memory, by their last reads and by `flow`.
+    ///
+    /// # Errors
+    /// `REDIS_UNAVAILABLE`.
+    pub async fn top(
+        &self,
+        query: &TopQuery,
+        allows: StreamFilter<'_>,
+        flow: impl Fn(&GroupKey) -> Severity,
+        summarize: impl Fn(ListedGroup) -> GroupResponse,
+    ) -> Result<(GroupList, Vec<GroupKey>)> {
+        let failed = |error| store_error(&self.storage, error);
+        let mut index = self.catalog.index.recent().await.map_err(failed)?;
+        if index.entries.len() <= query.count {
+            index = self.catalog.index.read(Duration::ZERO).await.map_err(failed)?;
+        }
+        let text = query.prefer.to_lowercase();
+        let is_preferred = |group: &GroupKey| {
+            text.is_empty()
+                || format!("{}/{}", group.stream_prefix(), group.consumer_group())
+                    .to_lowercase()
+                    .contains(&text)
+        };
+        let mut entries: Vec<&Entry> =
+            index.entries.iter().filter(|entry| may_be_visible(entry, allows)).collect();
+        // Ties keep their order, so that successive polls select the same groups.
+        entries.sort_by_cached_key(|entry| {
+            (!entry.candidates.iter().any(is_preferred), attention(self, entry, &flow))
+        });
+        let others = entries.split_off(query.count.min(entries.len()));
+        let list = self.read_page(entries.into_iter(), &GroupQuery::default(), allows, summarize).await?;
+        let owner = |entry: &Entry| {
+            let known = entry.candidates.iter().find(|group| self.catalog.registry.is_known_to_exist(group));
+            known.or(entry.candidates.first()).filter(|_| is_visible(entry, known, allows)).cloned()
+        };
+        Ok((list, others.into_iter().filter_map(owner).collect()))
+    }
+
+    /// Reads `entries` until the page of `query` is full.
+    async fn read_page<'a>(
+        &'a self,
+        entries: impl Iterator<Item = &'a Entry>,
+        query: &GroupQuery,
+        allows: StreamFilter<'_>,
+        summarize: impl Fn(ListedGroup) -> GroupResponse,
+    ) -> Result<GroupList> {
+        let now = self.storage.store.ping().await.map_err(|error| store_error(&self.storage, error))?;
+        let stream = query.stream.as_deref();
+        let mut lookups = pin!(lookup_all(self, entries));
         let mut rows = Vec::new();
         let mut last = None;
         let mut next = None;

@@ -11,7 +11,7 @@ mod tests;
 
 pub use assignments::assignments;
 pub use members::members;
-pub use responses::{MAX_LISTED_PROBLEMS, add_message_data, add_problems, group_list, summary};
+pub use responses::{MAX_LISTED_PROBLEMS, add_message_data, add_problems, group_list, summary, top_groups};
 
 pub use crate::monitoring::problems::problems;
 pub use crate::query::shard_state::{readable, shard_states};

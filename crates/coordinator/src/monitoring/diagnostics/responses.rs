@@ -1,13 +1,16 @@
 //! Adds the list of problems to the responses that summarize groups.
 
+use std::collections::HashSet;
+
 use futures_util::{StreamExt, stream};
 use rsc_protocol::GroupKey;
 use rsc_protocol::admin::GroupResponse;
-use rsc_protocol::lag::LagList;
-use rsc_protocol::problems::{Problem, ProblemKind};
+use rsc_protocol::instance::OmittedGroups;
+use rsc_protocol::lag::{GroupLag, LagList};
+use rsc_protocol::problems::{Problem, ProblemKind, Severity};
 
 use super::problems;
-use crate::{Coordinator, CoordinatorError, GroupList, GroupQuery, ListedGroup, StreamFilter};
+use crate::{Coordinator, CoordinatorError, GroupList, GroupQuery, ListedGroup, StreamFilter, TopQuery};
 
 /// The most problems of one group in a response about several groups.
 pub const MAX_LISTED_PROBLEMS: usize = 10;
@@ -29,12 +32,61 @@ pub async fn group_list(
 ) -> Result<GroupList, CoordinatorError> {
     let is_wanted = |stream: &str| query.stream.as_deref().is_none_or(|wanted| wanted == stream);
     coordinator.refresh_lag(|stream| allows(stream) && is_wanted(stream)).await;
-    let summarize = |group| {
-        let mut summary = summary(coordinator, group);
-        summary.problems.truncate(MAX_LISTED_PROBLEMS);
-        summary
-    };
-    coordinator.queries().list(query, allows, summarize).await
+    coordinator.queries().list(query, allows, |group| list_item(coordinator, group)).await
+}
+
+/// Summarizes the groups that most need attention, and adds up the samples of the others.
+pub async fn top_groups(
+    coordinator: &Coordinator,
+    query: &TopQuery,
+    allows: StreamFilter<'_>,
+) -> Result<GroupList, CoordinatorError> {
+    coordinator.refresh_lag(allows).await;
+    let flow = |key: &GroupKey| own_severity(&coordinator.lag().summary(key));
+    let summarize = |group| list_item(coordinator, group);
+    let (mut list, others) = coordinator.queries().top(query, allows, flow, summarize).await?;
+    if !others.is_empty() {
+        list.omitted = Some(add_up(coordinator, &others, &list.groups));
+    }
+    Ok(list)
+}
+
+fn list_item(coordinator: &Coordinator, group: ListedGroup) -> GroupResponse {
+    let mut summary = summary(coordinator, group);
+    summary.problems.truncate(MAX_LISTED_PROBLEMS);
+    summary
+}
+
+/// Returns the severity of the worst sampled problem, other than one that all groups on a Redis node have.
+fn own_severity(lag: &GroupLag) -> Severity {
+    let is_own = |problem: &&Problem| problem.kind != ProblemKind::RedisMemory || !problem.shards.is_empty();
+    lag.problems.iter().find(is_own).map_or(Severity::Info, |problem| problem.severity)
+}
+
+fn add_up(coordinator: &Coordinator, omitted: &[GroupKey], listed: &[GroupResponse]) -> OmittedGroups {
+    // The groups of a stream all see the same messages.
+    let mut counted_streams: HashSet<&str> =
+        listed.iter().map(|group| group.stream_prefix.as_str()).collect();
+    let mut totals = OmittedGroups { count: omitted.len(), ..OmittedGroups::default() };
+    for key in omitted {
+        let lag = coordinator.lag().summary(key);
+        let severity = own_severity(&lag);
+        totals.with_errors += usize::from(severity == Severity::Error);
+        totals.with_warnings += usize::from(severity == Severity::Warning);
+        let Some(backlog) = lag.total else {
+            totals.unsampled += usize::from(!lag.stale);
+            continue;
+        };
+        totals.lag = totals.lag.saturating_add(backlog.lag);
+        totals.lag_is_at_least |= backlog.lag_is_at_least;
+        totals.dead_letters = totals.dead_letters.saturating_add(lag.dead_letters.unwrap_or(0));
+        totals.ack_rate.0 += lag.ack_rate.unwrap_or_default().0;
+        totals.dead_letter_rate.0 += lag.dead_letter_rate.unwrap_or_default().0;
+        if counted_streams.insert(key.stream_prefix()) {
+            totals.publish_rate.0 += lag.publish_rate.unwrap_or_default().0;
+        }
+    }
+    totals
 }
 
 /// Reads the metadata of the listed groups, and completes their problems.
