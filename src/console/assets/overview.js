@@ -1,7 +1,7 @@
 // The start page. It says whether anything is behind or stuck, and lists the groups, worst first.
 
 import { h, badge, button, fact, replace, setAttribute, setText, table } from "./dom.js";
-import { get, getAll } from "./api.js";
+import { get } from "./api.js";
 import { amount, count, duration, plural, rate, tick, unknown } from "./format.js";
 import { storeNow } from "./clock.js";
 import { deadLettersOf, lagOf, lagWithParts, oldestOf, sampleAge } from "./lag.js";
@@ -13,6 +13,8 @@ import { PollStatus } from "./live.js";
 import { groupUrl } from "./urls.js";
 
 const PAGE_SIZE = 25;
+/** A poll reads this many groups. The coordinator adds up the others. */
+const MAX_GROUPS = 250;
 const GROUPS_MS = 3_000;
 
 export class OverviewPage {
@@ -35,6 +37,7 @@ export class OverviewPage {
         input: () => {
           this.page = 0;
           this.show();
+          if (this.omitted) this.wake?.();
         },
       },
     });
@@ -86,6 +89,7 @@ export class OverviewPage {
     return new Promise((resolve) => {
       const timer = setTimeout(done, ms);
       const { signal } = this.abort;
+      this.wake = done;
       function done() {
         clearTimeout(timer);
         signal.removeEventListener("abort", done);
@@ -105,8 +109,9 @@ export class OverviewPage {
   async refresh() {
     const { signal } = this.abort;
     this.polling.started();
+    const query = new URLSearchParams({ top: MAX_GROUPS, prefer: this.search.value });
     const [list, health] = await Promise.all([
-      getAll("monitoring/groups", { signal }).catch((error) => error),
+      get(`monitoring/groups?${query}`, { signal }).catch((error) => error),
       get("monitoring/health", { signal }),
     ]);
     if (signal.aborted) return;
@@ -120,6 +125,7 @@ export class OverviewPage {
       this.groups = list.groups;
       this.receivedAt = storeNow();
       this.missing = list.missing;
+      this.omitted = list.omitted;
     }
     this.show();
   }
@@ -142,7 +148,7 @@ export class OverviewPage {
     this.page = Math.min(this.page, pages - 1);
     this.shown = found.slice(this.page * PAGE_SIZE, (this.page + 1) * PAGE_SIZE);
     this.search.hidden = this.groups.length <= 8 && !wanted;
-    const renderKey = JSON.stringify([this.shown, pages, wanted]);
+    const renderKey = JSON.stringify([this.shown, pages, wanted, this.omitted?.count]);
     if (renderKey === this.renderKey) return;
     this.renderKey = renderKey;
     const columns = [
@@ -189,6 +195,9 @@ export class OverviewPage {
               "span",
               {},
               `page ${count(this.page + 1)} of ${count(pages)}, ${plural(found.length, "group")}`,
+              this.omitted && found.length === this.groups.length
+                ? ` that most need attention; filter to find ${count(this.omitted.count)} others`
+                : null,
             ),
             button("Next", changePage(1), { disabled: this.page === pages - 1, "data-key": "groups-next" }),
           ]
@@ -265,20 +274,26 @@ export class OverviewPage {
     // A problem of Redis is named once, and not counted for each group.
     const isOfGroup = ({ kind, shards }) => kind !== "REDIS_MEMORY" || shards?.length > 0;
     const severityOf = ({ problems = [] }) => problems.find(isOfGroup)?.severity;
-    const having = (severity) => groups.filter((group) => severityOf(group) === severity);
+    const having = (severity) => groups.filter((group) => severityOf(group) === severity).length;
+    const { withErrors = 0, withWarnings = 0, unsampled = 0 } = this.omitted ?? {};
     const isUnsampled = ({ healthy, flow }) => healthy && !flow.total && !flow.stale;
     // The most severe finding comes first and decides the colour.
     const findings = [
-      { items: having("ERROR"), kind: "bad", one: "is degraded", many: "are degraded" },
-      { items: this.missing, kind: "bad", one: "has no metadata", many: "have no metadata" },
-      { items: having("WARNING"), kind: "busy", one: "needs attention", many: "need attention" },
+      { number: having("ERROR") + withErrors, kind: "bad", one: "is degraded", many: "are degraded" },
+      { number: this.missing.length, kind: "bad", one: "has no metadata", many: "have no metadata" },
       {
-        items: groups.filter(isUnsampled),
+        number: having("WARNING") + withWarnings,
+        kind: "busy",
+        one: "needs attention",
+        many: "need attention",
+      },
+      {
+        number: groups.filter(isUnsampled).length + unsampled,
         kind: null,
         one: "is not sampled yet",
         many: "are not sampled yet",
       },
-    ].filter(({ items }) => items.length);
+    ].filter(({ number }) => number > 0);
 
     let kind = "good";
     let text = "Nothing is behind or stuck";
@@ -288,7 +303,7 @@ export class OverviewPage {
     } else if (findings.length) {
       kind = findings[0].kind;
       text = findings
-        .map(({ items, one, many }) => plural(items.length, `group ${one}`, `groups ${many}`))
+        .map(({ number, one, many }) => plural(number, `group ${one}`, `groups ${many}`))
         .join(", ");
     }
     const memory = this.health?.memoryProblems?.[0].problem;
@@ -298,7 +313,7 @@ export class OverviewPage {
     }
     setAttribute(this.verdict, "data-kind", kind);
     setText(this.verdict.firstChild, text);
-    replace(this.verdict.lastChild, totals(groups, this.receivedAt));
+    replace(this.verdict.lastChild, totals(groups, this.omitted, this.receivedAt));
     this.verdict.hidden = !groups.length && !this.missing.length;
   }
 
@@ -345,18 +360,23 @@ export class OverviewPage {
 }
 
 /** Renders the sums over all sampled groups, with the age of the oldest sample. */
-function totals(groups, receivedAt) {
+function totals(groups, omitted, receivedAt) {
   const sampled = groups.filter((group) => group.flow?.total);
   if (!sampled.length) return null;
   const flows = sampled.map((group) => group.flow);
   // The groups of a stream all see the same messages.
   const onePerStream = [...new Map(sampled.map((group) => [group.streamPrefix, group.flow])).values()];
+  const oldest = flows.reduce((oldest, flow) => (flow.sampleAgeMs > oldest.sampleAgeMs ? flow : oldest));
+  if (omitted) {
+    const others = { ...omitted, total: omitted };
+    flows.push(others);
+    onePerStream.push(others);
+  }
   const total = {
     lag: flows.reduce((sum, flow) => sum + flow.total.lag, 0),
     lagIsAtLeast: flows.some((flow) => flow.total.lagIsAtLeast),
   };
   const dead = { deadLetters: sumOf(flows, "deadLetters"), deadLetterRate: sumOf(flows, "deadLetterRate") };
-  const oldest = flows.reduce((oldest, flow) => (flow.sampleAgeMs > oldest.sampleAgeMs ? flow : oldest));
   return h(
     "dl",
     { class: "facts" },
