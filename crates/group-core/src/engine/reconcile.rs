@@ -18,16 +18,24 @@ use crate::model::member::{Grant, Member, UnconfirmedGrants};
 
 /// Returns whether `shard` is in the member's target and can safely be granted now.
 pub(crate) fn is_grantable(txn: &GroupTxn<'_>, id: &str, shard: u32) -> bool {
-    is_grantable_once_released(txn, id, shard) && !txn.is_owned_by_another(id, shard)
+    may_grant(txn)
+        && txn.group.targets.get(id).is_some_and(|target| target.contains(shard))
+        && (mutant!(HoldsSkipped) || !txn.group.is_on_hold(shard, txn.now))
+        && !txn.is_owned_by_another(id, shard)
 }
 
-fn is_grantable_once_released(txn: &GroupTxn<'_>, id: &str, shard: u32) -> bool {
+/// Like [`is_grantable`] for a response, and for a shard that is in a member's target but not its own yet.
+///
+/// Thousands of shards can be pending at once, so it scans neither the members nor the holds for each.
+fn is_free(txn: &GroupTxn<'_>, shard: u32) -> bool {
+    may_grant(txn) && (mutant!(HoldsSkipped) || !txn.awaits_hold(shard)) && !txn.awaits_release(shard)
+}
+
+fn may_grant(txn: &GroupTxn<'_>) -> bool {
     txn.context.may_grant
         && txn.context.replicas_in_sync
         && !txn.is_every_shard_on_hold()
         && !txn.group.is_correcting()
-        && txn.group.targets.get(id).is_some_and(|target| target.contains(shard))
-        && (mutant!(HoldsSkipped) || !txn.group.is_on_hold(shard, txn.now))
 }
 
 /// Recomputes the target assignment if it is outdated or invalid.
@@ -130,7 +138,7 @@ fn plan_view(txn: &GroupTxn<'_>, id: &str) -> (MemberView, ShardSet) {
                 (may && !txn.group.is_on_hold(shard, txn.now), true)
             }
             None if is_reading || member.owns(shard) => (true, true),
-            None => (is_grantable_once_released(txn, id, shard) && !txn.awaits_release(shard), true),
+            None => (is_free(txn, shard), true),
         };
         if !allowed {
             pending.insert(shard);

@@ -50,6 +50,8 @@ pub(crate) struct GroupTxn<'c> {
     live_size: Option<LiveSize>,
     /// See [`Self::awaits_release`].
     unreleased: OnceCell<ShardSet>,
+    /// See [`Self::awaits_hold`].
+    on_hold: OnceCell<ShardSet>,
 }
 
 impl<'c> GroupTxn<'c> {
@@ -76,6 +78,7 @@ impl<'c> GroupTxn<'c> {
             stats: DecisionStats::default(),
             live_size: None,
             unreleased: OnceCell::new(),
+            on_hold: OnceCell::new(),
         }
     }
 
@@ -180,7 +183,10 @@ impl<'c> GroupTxn<'c> {
     pub(crate) fn awaits_release(&self, shard: u32) -> bool {
         let scan = || {
             let mut unreleased = Vec::new();
-            for (_, member, target) in with_targets(self.group.live_members(), &self.group.targets) {
+            let members = with_targets(self.group.live_members(), &self.group.targets);
+            for (_, member, target) in
+                members.filter(|(_, member, target)| member.owns_beyond_target(*target))
+            {
                 let is_in_target = |shard: u32| target.is_some_and(|target| target.contains(shard));
                 let beyond_target = member.iter_ownership().filter(|shard| !is_in_target(*shard));
                 unreleased.extend(beyond_target.filter(|shard| blocks_grant(member, *shard)));
@@ -188,6 +194,15 @@ impl<'c> GroupTxn<'c> {
             ShardSet::from_iter(unreleased)
         };
         self.unreleased.get_or_init(scan).contains(shard)
+    }
+
+    /// Like [`Group::is_on_hold`], but scans the holds only once. Building a response adds none.
+    pub(crate) fn awaits_hold(&self, shard: u32) -> bool {
+        let scan = || {
+            let active = self.group.holds.iter().filter(|hold| self.group.is_hold_active(hold, self.now));
+            active.map(|hold| hold.shard_index).collect()
+        };
+        self.on_hold.get_or_init(scan).contains(shard)
     }
 
     /// Drops repeated release/grant event pairs, which would otherwise flood the history.
