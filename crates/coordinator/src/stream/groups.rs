@@ -1,5 +1,7 @@
 //! Finds and loads the groups of a stream.
 
+use std::collections::HashSet;
+
 use rsc_actors::error::{CoordinatorError, Result};
 use rsc_actors::storage::catalog::{Catalog, Presence};
 use rsc_actors::storage::index::resolve;
@@ -68,10 +70,11 @@ pub(crate) async fn add_indexed(
     keys: &mut Vec<Vec<GroupKey>>,
     others: Vec<Vec<GroupKey>>,
 ) -> Result<(), StoreError> {
+    let mut listed: HashSet<GroupKey> = keys.iter().flatten().cloned().collect();
     for candidates in others {
         let Some(group) = candidates.first() else { continue };
-        let is_listed = keys.iter().any(|listed| listed.contains(group));
-        if !is_listed && catalog.storage.store.index_contains(group).await? {
+        if !listed.contains(group) && catalog.storage.store.index_contains(group).await? {
+            listed.extend(candidates.iter().cloned());
             keys.push(candidates);
         }
     }
@@ -85,9 +88,9 @@ pub(crate) fn candidates_in(
     prefix: &str,
 ) -> Vec<Vec<GroupKey>> {
     keys.retain(|candidates| candidates.iter().any(|group| group.stream_prefix() == prefix));
-    let known = catalog.registry.groups_of(prefix).into_iter();
-    let unindexed: Vec<GroupKey> =
-        known.filter(|group| !keys.iter().any(|candidates| candidates.contains(group))).collect();
+    let indexed: HashSet<&GroupKey> = keys.iter().flatten().collect();
+    let mut unindexed = catalog.registry.groups_of(prefix);
+    unindexed.retain(|group| !indexed.contains(group));
     keys.extend(unindexed.into_iter().map(|group| vec![group]));
     keys
 }
