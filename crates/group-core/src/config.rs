@@ -31,7 +31,7 @@ pub struct PartialWrites {
     /// The minimum group size in members, including terminated ones. Shards count in proportion to the
     /// space that they take. Zero disables partial writes.
     pub from_members: usize,
-    /// Write a snapshot once more than `1 / one_in` of the members or fencing tokens have changed.
+    /// Write a snapshot once the changes exceed `1 / one_in` of the group's size or of its fencing tokens.
     pub one_in: usize,
 }
 

@@ -53,9 +53,12 @@ pub(crate) fn encode_change(before: &Loaded, modified: &Modified<'_>, settings: 
 
 /// Returns whether a group's snapshot is large enough for partial writes.
 pub(crate) fn is_large(group: &Group, settings: PartialWrites) -> bool {
+    settings.from_members > 0 && size_in_members(group) >= settings.from_members
+}
+
+fn size_in_members(group: &Group) -> usize {
     // Only a shard that has been granted takes space, and each of those has a token.
-    let size = group.members.len() + group.fencing_tokens.len() / SHARDS_PER_MEMBER_SIZE;
-    settings.from_members > 0 && size >= settings.from_members
+    group.members.len() + group.fencing_tokens.len() / SHARDS_PER_MEMBER_SIZE
 }
 
 /// Encodes a change as a partial write. Returns `None` if a full write is needed or cheaper.
@@ -84,7 +87,9 @@ fn encode_delta(before: &Loaded, modified: &Modified<'_>, settings: PartialWrite
     }
     let tokens: Vec<u32> = existing.tokens.union(&delta.tokens).copied().collect();
     let exceeds_threshold = |changed: usize, total: usize| changed.saturating_mul(settings.one_in) > total;
-    if exceeds_threshold(fields, group.members.len())
+    // The more shards a member has, the more others its restart changes. But once half of the members
+    // have changed, the delta would slow every load, and save less than half of a full write.
+    if exceeds_threshold(fields, size_in_members(group).min(2 * group.members.len()))
         || exceeds_threshold(tokens.len(), group.fencing_tokens.len())
     {
         return None;

@@ -94,12 +94,12 @@ fn small_group_writes_snapshot() {
 #[test]
 fn compacts_large_delta_into_snapshot() {
     let mut fixture = large();
-    for member in ["m1", "m2", "m1"] {
+    for member in ["m1", "m2", "m3", "m1"] {
         report(&mut fixture, member, FirstShard::Draining);
         report(&mut fixture, member, FirstShard::Owned);
         assert_eq!(layout(&fixture), b"3");
     }
-    assert_eq!(fields_of_members(&fixture.fields), ["m1", "m2"]);
+    assert_eq!(fields_of_members(&fixture.fields), ["m1", "m2", "m3"]);
     report(&mut fixture, "m5", FirstShard::Draining);
     assert_eq!((layout(&fixture), fields_of_members(&fixture.fields)), (&b"2"[..], vec![]));
     assert!(!fixture.fields.contains_key("group"));
