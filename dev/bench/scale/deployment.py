@@ -22,6 +22,8 @@ heartbeat-interval = "100s"
 member-lease-ttl = "5m"
 rebalance-timeout = "5m"
 index-refresh-interval = "1h"
+[lag]
+sample-interval = "{sample_interval}"
 [producer]
 routing-cache-ttl = "1s"
 [security]
@@ -60,7 +62,7 @@ def cpu_seconds(pid: int) -> float:
 
 
 class Deployment:
-    def __init__(self, rsc: str, stack: contextlib.ExitStack) -> None:
+    def __init__(self, rsc: str, samples_lag: bool, stack: contextlib.ExitStack) -> None:
         self.rsc = rsc
         self.stack = stack
         self.directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="rsc-scale-")))
@@ -70,7 +72,9 @@ class Deployment:
         self.port = free_port()
         self.redis_url = f"redis://127.0.0.1:{redis_port}"
         self.configuration = self.directory / "rsc.toml"
-        self.configuration.write_text(CONFIGURATION.format(redis_port=redis_port))
+        sample_interval = "5s" if samples_lag else "0s"
+        text = CONFIGURATION.format(redis_port=redis_port, sample_interval=sample_interval)
+        self.configuration.write_text(text)
         redis = ["redis-server", "--bind", "127.0.0.1", "--port", str(redis_port), "--save", ""]
         self.redis_process = self.spawn([*redis, "--appendonly", "yes"], redis_port)
         connection = stack.enter_context(socket.create_connection(("127.0.0.1", redis_port)))
@@ -191,6 +195,6 @@ class Deployment:
 
 
 @contextlib.contextmanager
-def start(rsc: str) -> Iterator[Deployment]:
+def start(rsc: str, samples_lag: bool) -> Iterator[Deployment]:
     with contextlib.ExitStack() as stack:
-        yield Deployment(rsc, stack)
+        yield Deployment(rsc, samples_lag, stack)

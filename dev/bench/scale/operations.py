@@ -27,7 +27,7 @@ READ_ROUTES = [
     *(f"{MONITORED}/{name}" for name in ["shards/0/messages", "messages?key=acme"]),
 ]
 READ_COMMANDS = [
-    *("groups", "streams", "lag", "audit", "health", "events", "doctor --config rsc.toml"),
+    *("groups", "streams", "lag", "audit", "health", "events orders", "doctor --config rsc.toml"),
     *("describe orders billing", "describe orders billing --all", "lag orders billing"),
     *("pending orders billing", "events orders billing", "migrations orders"),
     *("settings orders billing", "retention orders", "dlq list orders billing"),
@@ -84,6 +84,13 @@ def with_groups(deployment: Deployment, count: int) -> None:
     create_groups(deployment, count)
 
 
+def with_siblings(deployment: Deployment, count: int) -> None:
+    """Adds groups to the stream that the operations are about."""
+    create_with_messages(deployment, 4)
+    for number in range(count):
+        deployment.change(f"streams/orders/groups/g{number}")
+
+
 def with_members(deployment: Deployment, count: int) -> None:
     create_with_messages(deployment, 2 * count)
     Members(deployment, count, 2 * count)
@@ -100,6 +107,7 @@ def with_messages(deployment: Deployment, count: int) -> None:
 # The setup and its usual size, by what the size counts.
 DIMENSIONS: dict[str, tuple[Callable[[Deployment, int], None], int]] = {
     "groups": (with_groups, 200),
+    "siblings": (with_siblings, 20),
     "members": (with_members, 50),
     "shards": (with_shards, 100),
     "messages": (with_messages, 1_000),

@@ -51,14 +51,15 @@ def attempt(measure: Callable[[], Cost], seconds: int) -> Result:
 
 def run_case(options: argparse.Namespace, name: str, size: int) -> Result:
     scenario = CASES[name][0]
-    with start(options.rsc) as deployment:
+    # Sampling costs the same in every second, so it would add a scenario's duration to its cost.
+    with start(options.rsc, samples_lag=False) as deployment:
         return attempt(lambda: scenario(deployment, size), options.time_limit)
 
 
 def run_operations(options: argparse.Namespace, name: str, size: int) -> dict[str, Result]:
     set_up = DIMENSIONS[name][0]
     results: dict[str, Result] = {}
-    with start(options.rsc) as deployment:
+    with start(options.rsc, samples_lag=True) as deployment:
         with time_limit(options.time_limit):
             set_up(deployment, size)
             deployment.wait_until_quiet()
