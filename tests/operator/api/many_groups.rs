@@ -171,7 +171,10 @@ async fn creation_sees_a_peers_groups_without_reading_a_large_index_again() {
     assert_eq!(create("orders/groups/b").await, 3);
     create("new/groups/a").await;
     create("new/groups/b").await;
-    // Meanwhile, the second group has started a comparison of the stream's groups.
+    // The second actor of a stream starts a comparison of its groups, for which a creation waits.
+    for name in ["a", "b"] {
+        Member::new(&api, &GroupKey::new("new", name).unwrap(), "m").heartbeat().await;
+    }
     create("new/groups/c").await;
     assert_eq!(redis.call_count("smembers"), 0);
     assert_eq!(create("adopted/groups/b").await, 5);
