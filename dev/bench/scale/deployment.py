@@ -185,6 +185,17 @@ class Deployment:
         work()
         return Cost(*(end - start for start, end in zip(before, self.total_cost(), strict=True)))
 
+    def wait_until_sampled(self) -> None:
+        """Waits until every group has an actor and a lag sample, as in a running deployment."""
+        health = self.request("GET", "monitoring/health")
+        if not self.request("GET", "monitoring/streams/orders/groups/billing")["liveMembers"]:
+            # The index refresh, which starts the actors of idle groups, runs only at a start.
+            self.stop_coordinator()
+            self.start_coordinator()
+        while health.get("unsampledGroups", 0) > 0:
+            time.sleep(0.5)
+            health = self.request("GET", "monitoring/health")
+
     def wait_until_quiet(self) -> None:
         """Waits for the work that the coordinator does in the background."""
         while True:

@@ -62,6 +62,7 @@ def run_operations(options: argparse.Namespace, name: str, size: int) -> dict[st
     with start(options.rsc, samples_lag=True) as deployment:
         with time_limit(options.time_limit):
             set_up(deployment, size)
+            deployment.wait_until_sampled()
             deployment.wait_until_quiet()
         for operation in operations(deployment):
             if options.only not in operation.name:
