@@ -102,13 +102,14 @@ impl ChangeArguments {
     }
 
     /// Returns the name for the audit log: the flag, or else the API `user`, or else the OS user.
-    pub(super) fn requested_by(&self, user: Option<&str>) -> CommandResult<String> {
+    pub(super) fn requested_by(&self, user: Option<&str>) -> String {
         if let Some(name) = self.requested_by.as_deref().or(user) {
-            return Ok(name.to_owned());
+            return name.to_owned();
         }
         match whoami::username() {
-            Ok(name) if !name.trim().is_empty() => Ok(name),
-            _ => Err(CommandError::usage("cannot determine the current user: pass --requested-by NAME")),
+            Ok(name) if !name.trim().is_empty() => name,
+            // A container can run under an ID that has no entry in /etc/passwd, as on OpenShift.
+            _ => rustix::process::geteuid().as_raw().to_string(),
         }
     }
 }

@@ -152,7 +152,7 @@ impl Mutation<'_> {
         dry_run: bool,
     ) -> CommandResult<ResponseBody<T>> {
         let mut body = self.body.clone();
-        body["requestedBy"] = change.requested_by(client.user())?.into();
+        body["requestedBy"] = change.requested_by(client.user()).into();
         body["reason"] = change.reason.clone().into();
         body["dryRun"] = dry_run.into();
         client.mutate(self.method.clone(), self.path, &body).await

@@ -81,7 +81,7 @@ impl ScaleArguments {
     ) -> CommandResult<ResponseBody<T>> {
         let request = ScaleRequest {
             target_shard_count: self.count,
-            requested_by: self.change.requested_by(client.user())?,
+            requested_by: self.change.requested_by(client.user()),
             reason: self.change.reason.clone().unwrap_or_default(),
             deprecated_after: self.deprecated_after,
             retire: self.retire.map(|retire| match retire {
