@@ -62,11 +62,14 @@ pub struct StreamSummary {
     #[serde(default)]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<f64>))]
     pub publish_rate: Option<crate::lag::Rate>,
-    /// The replay window in milliseconds, or `null` if retention is off.
+    /// The replay window in milliseconds, or `null` if retention is off or unknown.
     pub retention_window_ms: Option<u64>,
     /// Whether the window is the default, which is shortened while Redis is short of memory.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub retention_is_default: bool,
+    /// Whether the stream's settings cannot be read, so that its retention and `deleting` are unknown.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub settings_are_unreadable: bool,
     /// Whether a deletion has started and not finished.
     pub deleting: bool,
     /// The groups that held back retention at this instance's latest trim, oldest message first.

@@ -143,6 +143,7 @@ async fn reports_and_keeps_settings_that_it_cannot_read() {
     }
     fixture.expect("create orders billing --if-not-exists", 0, &[]).await;
     fixture.expect("dlq list orders billing", 0, &["1-1"]).await;
+    fixture.expect("streams", 0, &["unknown"]).await;
     let is_reported = async || fixture.rsc("health").await.stdout.contains("settings are unreadable");
     wait_until("health reports the settings", is_reported).await;
     Tool::on(&fixture.redis).doctor().await.expect("retention", "warning", "legalHold");

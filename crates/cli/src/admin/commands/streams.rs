@@ -91,6 +91,13 @@ pub(crate) async fn streams(client: &Client, screen: &Screen, _: &StreamsArgumen
             let prefix = &stream.stream_prefix;
             format!("retention of stream {prefix}: {}", describe_holder(prefix, holder))
         }));
+        if stream.settings_are_unreadable {
+            let command = shell_command("retention", &[&stream.stream_prefix], "");
+            let prefix = &stream.stream_prefix;
+            warnings.push(format!(
+                "the settings of stream {prefix} are unreadable; for the reason, run {command}"
+            ));
+        }
         let groups = Some(stream.consumer_groups.join(", ")).filter(|groups| !groups.is_empty());
         table.row([
             field(stream.stream_prefix + if stream.deleting { " (deleting)" } else { "" }),
@@ -103,6 +110,7 @@ pub(crate) async fn streams(client: &Client, screen: &Screen, _: &StreamsArgumen
                     format!("up to {}", format_millis(window_ms))
                 }
                 Some(window_ms) => format_millis(window_ms),
+                None if stream.settings_are_unreadable => "unknown".to_owned(),
                 None => "off".to_owned(),
             }),
             or_none(groups),

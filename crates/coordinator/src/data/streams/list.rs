@@ -20,8 +20,11 @@ impl DataOperations {
     /// `REDIS_UNAVAILABLE`.
     pub async fn list_streams(&self, include: impl Fn(&str) -> bool, limit: usize) -> Result<StreamList> {
         let failed = failed("list the streams", "");
-        let mut settings = self.storage.store.all_stream_settings().await.map_err(&failed)?;
-        settings.retain(|prefix, settings| *settings != StreamSettings::default() && include(prefix));
+        let mut settings = self.storage.store.decode_stream_settings().await.map_err(&failed)?;
+        settings.retain(|prefix, decoded| {
+            let is_empty = decoded.as_ref().is_ok_and(|settings| *settings == StreamSettings::default());
+            !is_empty && include(prefix)
+        });
         let mut groups: BTreeMap<_, _> = settings.keys().map(|prefix| (prefix.clone(), Vec::new())).collect();
         let index = self.catalog.index.recent().await.map_err(&failed)?;
         for entry in index.entries.iter().filter(|entry| entry.key.is_some()) {
@@ -39,7 +42,7 @@ impl DataOperations {
         let has_more = groups.len() > limit;
         let next = if has_more { groups.keys().take(limit).next_back().cloned() } else { None };
         let summaries = groups.into_iter().take(limit).map(|(prefix, groups)| {
-            let settings = settings.remove(&prefix).unwrap_or_default();
+            let settings = settings.remove(&prefix).unwrap_or_else(|| Ok(StreamSettings::default()));
             summarize(self, prefix, groups, settings)
         });
         let streams = stream::iter(summaries).buffered(MAX_IN_FLIGHT).try_collect().await.map_err(&failed)?;
@@ -67,16 +70,23 @@ async fn summarize(
     data: &DataOperations,
     stream_prefix: String,
     mut groups: Vec<GroupKey>,
-    settings: StreamSettings,
+    settings: Result<StreamSettings, StoreError>,
 ) -> Result<StreamSummary, StoreError> {
     groups.sort();
     let mut shard_count = None;
     for group in &groups {
-        if let IndexEntry::Group { loaded, .. } = resolve(&data.storage, vec![group.clone()]).await? {
-            shard_count = Some(loaded.group.shard_count);
-            break;
+        match resolve(&data.storage, vec![group.clone()]).await {
+            Ok(IndexEntry::Group { loaded, .. }) => {
+                shard_count = Some(loaded.group.shard_count);
+                break;
+            }
+            // A group that is denied must not keep the other streams from being listed.
+            Ok(_) | Err(StoreError::Rejected(_)) => {}
+            Err(error) => return Err(error),
         }
     }
+    let settings_are_unreadable = settings.is_err();
+    let settings = settings.unwrap_or_default();
     let retention_held_by = settings.retention_window_ms.map(|_| data.held.of(&stream_prefix));
     Ok(StreamSummary {
         stream_prefix,
@@ -87,6 +97,7 @@ async fn summarize(
         publish_rate: None,
         retention_window_ms: settings.retention_window_ms,
         retention_is_default: settings.is_default_retention,
+        settings_are_unreadable,
         deleting: settings.deletion.is_some(),
         retention_held_by: retention_held_by.unwrap_or_default(),
     })
