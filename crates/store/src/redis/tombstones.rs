@@ -28,13 +28,25 @@ pub(super) async fn remove_expired(store: &RedisStore) -> Result<(), StoreError>
     let keys = keys.into_sequence().map_err(|_| unexpected("expected an array from SMEMBERS"))?;
     let lifetime = i64::try_from(Tombstone::TTL_MS).unwrap_or(i64::MAX);
     let expired_until = store.ping().await?.plus(-lifetime).to_string();
+    let mut rejection = None;
     for key in keys {
         let key = text(key)?;
-        let remains = key.ends_with("}:tombstone")
-            && number(store.run_bulk(&SCRIPTS.expire_tombstone, &[&key], &[&expired_until]).await?)? != 0;
-        if !remains {
-            store.run_command("tombstones", &list, redis::cmd("SREM").arg(&list).arg(&key)).await?;
+        if key.ends_with("}:tombstone") {
+            match store.run_bulk(&SCRIPTS.expire_tombstone, &[&key], &[&expired_until]).await {
+                Ok(remains) => {
+                    if number(remains)? != 0 {
+                        continue;
+                    }
+                }
+                // A key that is denied must not keep the other tombstones from being removed.
+                Err(error @ StoreError::Rejected(_)) => {
+                    rejection = Some(error);
+                    continue;
+                }
+                Err(error) => return Err(error),
+            }
         }
+        store.run_command("tombstones", &list, redis::cmd("SREM").arg(&list).arg(&key)).await?;
     }
-    Ok(())
+    rejection.map_or(Ok(()), Err)
 }

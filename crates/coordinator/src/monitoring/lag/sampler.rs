@@ -17,7 +17,7 @@ use rsc_group_core::ShardSet;
 use rsc_protocol::GroupKey;
 use rsc_protocol::pending::ShardReport;
 use rsc_protocol::problems::Problem;
-use rsc_store::{MessageStore, SampleOptions};
+use rsc_store::{MessageStore, SampleOptions, StoreError};
 use tokio::time::Instant;
 
 use super::history::{Figures, History};
@@ -183,8 +183,15 @@ impl Sampler {
                 wait = Wait::read(messages, key, &group.ordering, &group.read_set).await;
                 self.spend(group.read_set.len() as u64).await;
             }
-            let dead_letters =
-                messages.dead_letter_count(key).await.map_err(|error| CoordinatorError::store(&error))?;
+            let dead_letters = match messages.dead_letter_count(key).await {
+                Ok(count) => count,
+                // A key that is denied must not keep the stream's other groups from being sampled.
+                Err(error @ StoreError::Rejected(_)) => {
+                    self.record_failure(key, &CoordinatorError::store(&error));
+                    continue;
+                }
+                Err(error) => return Err(CoordinatorError::store(&error)),
+            };
             let previous = self.groups.get(key).and_then(|entry| entry.sample.clone());
             let previous = previous.filter(|previous| previous.group.created_at == group.created_at);
             let readings = Readings { at, shards: &samples, coordinated: &coordinated, wait, dead_letters };
