@@ -23,6 +23,7 @@ use crate::health::Health;
 use crate::memory::Memory;
 use crate::memory::check::MemoryCheck;
 use crate::memory::poll::MemoryPoll;
+use crate::monitoring::diagnostics::Diagnosis;
 use crate::monitoring::lag::sampler::{Sampler, Sampling};
 use crate::query::Queries;
 use crate::query::health::HealthScan;
@@ -174,11 +175,16 @@ impl Coordinator {
         }
         runtime.start_job(FenceCheck::new(Arc::clone(&self.resizes)));
         let memory_poll = MemoryPoll::new(Arc::clone(&self.data));
-        runtime.start_job(MemoryCheck::new(Arc::clone(&self.memory), &memory_poll, self.sampler.clone()));
+        runtime.start_job(self.memory_check(&memory_poll));
         runtime.start_job(memory_poll);
         if !self.settings().lag.sample_interval.is_zero() {
             runtime.start_job(Sampling::new(Arc::clone(&self.sampler)));
         }
+    }
+
+    pub(crate) fn memory_check(&self, poll: &MemoryPoll) -> MemoryCheck {
+        let diagnosis = Diagnosis { queries: Arc::clone(&self.queries), sampler: Arc::clone(&self.sampler) };
+        MemoryCheck::new(Arc::clone(&self.memory), poll, self.sampler.clone(), Arc::new(diagnosis))
     }
 
     /// Processes a member's heartbeat (protocol: "Heartbeats").

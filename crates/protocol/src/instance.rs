@@ -39,8 +39,8 @@ pub struct Health {
     /// The number of groups that have no lag sample yet, so that `status` says nothing about their messages.
     #[serde(default)]
     pub unsampled_groups: usize,
-    /// The Redis nodes that are full, are filling up or may evict messages, in that order. Absent if there
-    /// are none.
+    /// The Redis nodes that are full, are filling up, may evict messages or have no limit, in that order.
+    /// Absent if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub memory_problems: Vec<MemoryProblem>,
     /// A warning for each Redis master that has neither an append-only file nor a replica. They do not
@@ -217,6 +217,9 @@ pub struct GroupList {
     pub groups: Vec<GroupResponse>,
     /// Index entries whose metadata key does not exist.
     pub missing: Vec<String>,
+    /// The problems of Redis nodes, as in health, but without keys. Absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub memory_problems: Vec<MemoryProblem>,
     /// Pass as `after` to get the next page. Absent on the last page.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next: Option<String>,

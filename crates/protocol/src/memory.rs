@@ -18,7 +18,7 @@ pub struct MemoryProblem {
     /// The description, of kind `REDIS_MEMORY`.
     pub problem: Problem,
     /// The five largest streams on the node, largest first, without those hidden from the caller. Empty
-    /// for `MAY_EVICT`.
+    /// for `MAY_EVICT` and `NO_LIMIT`.
     pub largest_streams: Vec<LargeStream>,
 }
 
@@ -31,9 +31,10 @@ open_enum! {
         Full,
         /// The node uses at least 90% of its `maxmemory`, or has backlogs that would fill it.
         Filling,
-        /// A setting puts messages at risk: the node's `maxmemory-policy` lets it evict keys without a TTL,
-        /// such as shards, or it has no `maxmemory`.
+        /// The node's `maxmemory-policy` lets it evict keys without a TTL, such as shards.
         MayEvict,
+        /// The node has no `maxmemory`, so nothing is trimmed early or refused.
+        NoLimit,
     }
 }
 

@@ -85,6 +85,12 @@ impl Problem {
         self.member_id.as_deref() == Some(member_id)
     }
 
+    /// Returns whether it is about a Redis node, and so is also among the `memoryProblems` of a list.
+    #[must_use]
+    pub fn is_about_node(&self) -> bool {
+        self.kind == ProblemKind::RedisMemory && self.shards.is_empty()
+    }
+
     /// Returns whether its severity is `ERROR`, which makes the group degraded.
     #[must_use]
     pub fn is_error(&self) -> bool {
@@ -205,8 +211,9 @@ open_enum! {
     #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
     #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
     pub enum ProblemKind {
-        /// A Redis node with keys of the stream is full, is close to `maxmemory`, or may evict those keys.
-        /// With `shards`, the group's backlog or dead letters have nearly filled those.
+        /// A Redis node with keys of the stream is full, is being filled by the group, or may evict those
+        /// keys. With `shards`, the group's backlog or dead letters have nearly filled those. Without them,
+        /// a warning is listed after the group's other warnings.
         RedisMemory,
         /// A Redis master has neither an append-only file nor a replica. Only health lists this.
         RedisPersistence,

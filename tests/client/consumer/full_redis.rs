@@ -64,7 +64,7 @@ async fn key_is_not_blamed_if_its_stream_is_a_small_part_of_the_memory() {
     let cli = Cli::for_daemon(&daemon);
     wait_until("health names the group without the key", async || {
         let health = cli.run(&["health"]).await.stdout;
-        health.contains("Let the group catch up") && !health.contains("acme")
+        health.contains("group \"g\" has about") && !health.contains("acme")
     })
     .await;
 }

@@ -3,8 +3,8 @@
 use reqwest::Method;
 use rsc_protocol::admin::GroupResponse;
 use rsc_protocol::instance::{Health, HealthStatus};
-use rsc_protocol::memory::MemoryHolder;
-use rsc_protocol::problems::{ProblemKind, Severity};
+use rsc_protocol::memory::{MemoryCondition, MemoryHolder};
+use rsc_protocol::problems::{Action, ProblemKind, Severity};
 use rsc_testkit::{
     Api, Cli, Daemon, Member, RedisCluster, RedisServer, Stream, heartbeat_until_stable, wait_until,
 };
@@ -22,9 +22,13 @@ fn add(redis: &RedisServer, key: &str, megabytes: u32) {
 
 /// Sets `maxmemory` so that 95% of it is used.
 fn fill(redis: &RedisServer) {
+    fill_to(redis, 95);
+}
+
+fn fill_to(redis: &RedisServer, percent: u64) {
     let info: String = redis.query(&["INFO", "memory"]);
     let used: u64 = info.lines().find_map(|line| line.strip_prefix("used_memory:")).unwrap().parse().unwrap();
-    redis.exec(&["CONFIG", "SET", "maxmemory", &(used * 100 / 95).to_string()]);
+    redis.exec(&["CONFIG", "SET", "maxmemory", &(used * 100 / percent).to_string()]);
 }
 
 /// Creates a stream whose group has acknowledged all of its messages.
@@ -73,12 +77,17 @@ async fn filling_node_shows_in_every_view() {
         (&["health"][..], "no retention"),
         (&["health"], "retention window: rsc retention audit"),
         (&["lag"], "dead letters of group \"billing\""),
-        (&["lag", "orders", "billing"], "Let the group catch up"),
-        (&["describe", "audit", "reader"], "Shrink the largest streams"),
-        (&["describe", "empty", "reader"], ": rsc health"),
+        (&["groups"], "Shrink the largest streams"),
+        (&["lag", "orders", "billing"], "REDIS_MEMORY: Redis is filling up"),
     ] {
         let output = cli.run(command).await.stdout;
         assert!(output.contains("% of maxmemory") && output.contains(detail), "{command:?}: {output}");
+    }
+    let groups = cli.run(&["groups"]).await.stdout;
+    assert_eq!(groups.matches("Redis is filling up").count(), 1, "{groups}");
+    for stream in ["audit", "empty"] {
+        let output = cli.run(&["describe", stream, "reader"]).await.stdout;
+        assert!(!output.contains("REDIS_MEMORY"), "{output}");
     }
     assert!(
         api.metric("rsc_redis_memory_used_bytes").await / api.metric("rsc_redis_memory_max_bytes").await
@@ -91,6 +100,32 @@ async fn filling_node_shows_in_every_view() {
         api.get(HEALTH).await.parse::<Health>().memory_problems.is_empty()
     })
     .await;
+}
+
+#[tokio::test]
+async fn group_that_fills_redis_gets_the_step_of_its_own_problem() {
+    let redis = RedisServer::start();
+    let daemon = Daemon::redis(&redis).long_lease().set("lag", "sample-interval", "100ms").start();
+    let api = daemon.api();
+    Stream::create(&api, "orders", 1, &["billing"]).await;
+    add(&redis, "orders:0", 10);
+    let wait_for_action = async |expected: Action| {
+        wait_until("the shard's problem and the node's stream have the step", async || {
+            fill_to(&redis, 77);
+            let health: Health = api.get(HEALTH).await.parse();
+            let problems = health.group_warnings.iter().flat_map(|group| &group.problems);
+            let of_shards = problems.filter(|problem| problem.kind == ProblemKind::RedisMemory);
+            let streams = health.memory_problems.iter().flat_map(|node| &node.largest_streams);
+            let steps = of_shards.flat_map(|problem| &problem.next_step);
+            let steps = steps.chain(streams.map(|stream| &stream.next_step));
+            steps.map(|step| &step.action).eq([&expected; 3])
+        })
+        .await;
+    };
+    wait_for_action(Action::ShowMembers).await;
+    Cli::for_daemon(&daemon).run(&["pause", "orders", "billing"]).await.expect_success();
+    wait_for_action(Action::Resume).await;
+    rsc_testkit::Tool::on(&redis).doctor().await.expect("memory", "warning", "Redis is filling up");
 }
 
 /// Returns the kind and severity of the first problem of a stream's group `g`.
@@ -162,7 +197,11 @@ async fn missing_limit_is_a_warning_unless_it_is_hidden() {
     assert!(cli.run(&["create", "orders", "g"]).await.expect_success().stderr.contains(WARNING));
     let health_warns = async || cli.run(&["health"]).await.expect_success().stdout.contains(WARNING);
     wait_until("health has the warning", health_warns).await;
-    assert_eq!(daemon.api().get(HEALTH).await.parse::<Health>().status, HealthStatus::Up);
+    let health: Health = daemon.api().get(HEALTH).await.parse();
+    assert_eq!(
+        (health.status, health.memory_problems[0].condition),
+        (HealthStatus::Up, MemoryCondition::NoLimit)
+    );
     assert_eq!(daemon.api().metric("rsc_redis_may_evict").await, 0.0);
     assert!(!cli.run(&["describe", "orders", "g"]).await.expect_success().stdout.contains(WARNING));
 
@@ -219,15 +258,16 @@ async fn small_stream_is_not_blamed_for_other_keys() {
     Stream::create(&api, "orders", 1, &["billing"]).await;
     redis.exec(&["XADD", "orders:0", "*", "a", "b"]);
     redis.exec(&["SETRANGE", "cache", "20000000", "x"]);
-    let lag = "/coord/v1/monitoring/streams/orders/groups/billing/lag";
     let mut text = String::new();
     wait_until("the group's node is filling", async || {
         fill(&redis);
-        text = api.get(lag).await.success().to_string();
+        text = api.get(HEALTH).await.success().to_string();
         text.contains("REDIS_MEMORY")
     })
     .await;
-    assert!(text.contains("redis-cli --memkeys") && !text.contains("catch up"), "{text}");
+    assert!(text.contains("redis-cli --memkeys") && !text.contains("heldBy"), "{text}");
+    let lag = api.get("/coord/v1/monitoring/streams/orders/groups/billing/lag").await.success().to_string();
+    assert!(!lag.contains("REDIS_MEMORY"), "{lag}");
 }
 
 #[tokio::test]

@@ -1,14 +1,14 @@
 //! Decides which shards are full, and which warnings are due (protocol: "Full shards"). Performs no I/O.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 
-use rsc_protocol::ShardSet;
 use rsc_protocol::memory::MemoryCondition;
+use rsc_protocol::{GroupKey, ShardSet};
 use rsc_store::{MemoryUsage, NodeMemory};
 
 use super::Reading;
-use super::measurement::{Footprint, Footprints, RetentionKind, ShardUsage};
-use super::thresholds::{Level, room_bytes, warning_room_bytes};
+use super::measurement::{Footprint, Footprints, GroupBacklog, RetentionKind, ShardUsage};
+use super::thresholds::{Level, room_bytes, warning_room_bytes, would_relieve};
 
 /// The memory of an entry in the pending lists of a group and its consumer.
 const PENDING_ENTRY_BYTES: u64 = 200;
@@ -70,9 +70,14 @@ pub(super) fn decide(nodes: &Reading, footprints: &Footprints) -> Decision {
         let has_size = |shard| footprint.shards.get(&shard).is_some_and(|usage| usage.size.bytes.is_some());
         let is_incomplete = room_bytes(memory).is_some() && !footprint.routed.iter().all(has_size);
         if memory.usage == MemoryUsage::Hidden || is_incomplete {
-            unmeasured.extend(footprint.routed.iter().filter(|shard| !full.contains_key(shard)));
+            unmeasured.extend(footprint.routed.iter());
+        }
+        // Dead letters can fill the shards of every node.
+        if room_bytes(memory).is_some() && footprint.dead_letters.values().any(|size| size.bytes.is_none()) {
+            unmeasured.extend(footprints.values().flat_map(|footprint| footprint.routed.iter()));
         }
     }
+    let unmeasured = unmeasured.minus(&full.keys().copied().collect());
     Decision { full, nearly_full, unmeasured }
 }
 
@@ -101,10 +106,14 @@ fn overflows(
         if whole_backlog <= backlog_room && !memory.evicts_keys {
             continue;
         }
+        // Refuse only the shards above their fair share, so that keys in the others go on.
+        // With 120 MB free and 12 shards, that is a backlog above 10 MB.
+        let shard_count = footprint.routed.len().max(1) as u64;
+        let fair_share = backlog_room / shard_count;
         for (shard, backlog) in backlogs.iter().filter(|(shard, _)| footprint.routed.contains(**shard)) {
-            let if_all_alike = backlog.bytes.saturating_mul(footprint.routed.len() as u64);
-            if if_all_alike > backlog_room {
-                let larger = dead_letters.as_ref().filter(|share| share.bytes > if_all_alike);
+            if backlog.bytes > fair_share {
+                // The dead letters are the cause if they take more from each shard than this backlog does.
+                let larger = dead_letters.as_ref().filter(|share| share.bytes / shard_count > backlog.bytes);
                 overflows.insert(*shard, overflow(larger.unwrap_or(backlog)));
             }
         }
@@ -125,11 +134,40 @@ fn dead_letters(footprint: &Footprint) -> Option<Share> {
     Some(Share { bytes, cause: Cause { group: group.clone(), holder: Holder::DeadLetters } })
 }
 
-/// Returns the backlog of a shard's slowest group, taking all messages to have the same size.
+/// Returns the memory of a group's `backlog` in a shard, taking all messages to have the same size.
+fn backlog_bytes(usage: &ShardUsage, backlog: &GroupBacklog) -> Option<u64> {
+    let fraction = backlog.count().min(usage.size.length) as f64 / usage.size.length.max(1) as f64;
+    Some((usage.size.bytes? as f64 * fraction) as u64)
+}
+
+/// Returns the groups that fill a node: their backlog, once parked, and their dead letters take so much of
+/// it that freeing them would help.
+pub(super) fn filling_groups(
+    memory: &NodeMemory,
+    footprints: &BTreeMap<&str, &Footprint>,
+) -> HashSet<GroupKey> {
+    let mut filling = HashSet::new();
+    for (prefix, footprint) in footprints {
+        let mut bytes_by_group: BTreeMap<&String, u64> =
+            footprint.dead_letters.iter().map(|(group, size)| (group, size.bytes.unwrap_or(0))).collect();
+        for usage in footprint.shards.values() {
+            for (group, backlog) in &usage.backlogs {
+                let message_bytes = backlog_bytes(usage, backlog).unwrap_or(0);
+                let entry_bytes = backlog.count().saturating_mul(PENDING_ENTRY_BYTES);
+                let sum = bytes_by_group.entry(group).or_default();
+                *sum = sum.saturating_add(message_bytes).saturating_add(entry_bytes);
+            }
+        }
+        bytes_by_group.retain(|_, bytes| would_relieve(memory, *bytes));
+        filling.extend(bytes_by_group.into_keys().filter_map(|group| GroupKey::new(*prefix, group).ok()));
+    }
+    filling
+}
+
+/// Returns the backlog of a shard's slowest group.
 fn backlog(usage: &ShardUsage) -> Option<Share> {
     let (group, slowest) = usage.backlogs.iter().max_by_key(|(_, backlog)| backlog.count())?;
-    let fraction = slowest.count().min(usage.size.length) as f64 / usage.size.length.max(1) as f64;
-    let bytes = (usage.size.bytes? as f64 * fraction) as u64;
+    let bytes = backlog_bytes(usage, slowest)?;
     let waits_for_one_key =
         slowest.largest_key.as_ref().is_some_and(|(_, waiting)| *waiting > slowest.count() / 2);
     let holder = Holder::of_backlog(slowest.is_managed, waits_for_one_key);
@@ -185,7 +223,7 @@ fn freeable_bytes(usage: &ShardUsage) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use super::super::measurement::{GroupBacklog, Size};
+    use super::super::measurement::Size;
     use super::*;
 
     /// With this limit, a megabyte is a percent.
@@ -305,6 +343,15 @@ mod tests {
         let decision = decide_on(node(85), stream(2).backlog(10.0, 1).with_shard(1, without_size));
         assert!(decision.full.is_empty());
         assert_eq!(decision.unmeasured, ShardSet::from(0..2));
+    }
+
+    #[test]
+    fn dead_letters_without_a_size_leave_the_shards_undecided_unless_they_are_full() {
+        let mut footprint = stream(2).backlog(20.0, 1);
+        footprint.dead_letters.insert("billing".to_owned(), Size { length: 0, bytes: None });
+        let decision = decide_on(node(85), footprint);
+        assert_eq!(Vec::from_iter(decision.full.into_keys()), [0]);
+        assert_eq!(decision.unmeasured, ShardSet::from(1..2));
     }
 
     #[test]

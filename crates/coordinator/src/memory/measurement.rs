@@ -170,12 +170,17 @@ impl Survey<'_> {
         Ok(())
     }
 
-    /// Returns `None` if the group has no dead letters.
+    /// Returns `None` if the group has no dead letters, and a size without bytes if Redis rejects a read.
     async fn dead_letters(&self, group: &GroupKey) -> Result<Option<Size>, StoreError> {
-        let Some(length @ 1..) = self.messages.dead_letter_count(group).await? else { return Ok(None) };
+        // A key that is denied must not keep the other streams from being measured.
+        let length = match self.messages.dead_letter_count(group).await {
+            Ok(None | Some(0)) => return Ok(None),
+            Ok(Some(length)) => length,
+            Err(StoreError::Rejected(_)) => return Ok(Some(Size { length: 0, bytes: None })),
+            Err(error) => return Err(error),
+        };
         let bytes = match self.messages.key_memory(&dead_letter_key(group)).await {
             Ok(bytes) => Some(bytes),
-            // A key that is denied must not keep the other streams from being measured.
             Err(StoreError::Rejected(_)) => None,
             Err(error) => return Err(error),
         };

@@ -96,17 +96,17 @@ impl Memory {
     /// It is message data, which only a caller with the `MESSAGES` role may see.
     pub(crate) fn filling_key(&self, group: &GroupKey) -> Option<FieldText> {
         let report = self.report();
-        let nodes = report.node_problems_of(group.stream_prefix());
+        let nodes = report.node_problems_of(group);
         let streams = &nodes.first()?.largest_streams;
         let stream = streams.iter().find(|stream| stream.stream_prefix == group.stream_prefix())?;
         stream.key.clone().filter(|_| stream.consumer_group.as_deref() == Some(group.consumer_group()))
     }
 
-    /// Reports the shards that a group fills, and then the nodes that affect it. Names no other stream,
-    /// because the caller may lack access to it.
+    /// Reports the shards that a group fills, and then the nodes that it fills or that put it at risk.
+    /// Names no other stream, because the caller may lack access to it.
     pub(crate) fn problems_of(&self, group: &GroupKey) -> Vec<Problem> {
         let report = self.report();
-        let nodes = report.node_problems_of(group.stream_prefix());
+        let nodes = report.node_problems_of(group);
         let of_nodes = nodes.into_iter().map(|node| problems::problem_of_group(node, group));
         report.shard_problems_of(group).cloned().chain(of_nodes).collect()
     }
@@ -114,7 +114,7 @@ impl Memory {
     /// Ranks a group. A node that is only filling up does not set its groups apart.
     pub(crate) fn severity(&self, group: &GroupKey) -> Severity {
         let report = self.report();
-        let nodes = report.node_problems_of(group.stream_prefix());
+        let nodes = report.node_problems_of(group);
         if nodes.iter().any(|node| node.condition == MemoryCondition::Full) {
             return Severity::Error;
         }

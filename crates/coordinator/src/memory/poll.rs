@@ -32,8 +32,10 @@ pub(crate) struct MemoryPoll {
     pub(super) data: Arc<DataOperations>,
     /// Empty before the first poll, and after one that failed.
     pub(super) reading: watch::Sender<Reading>,
-    /// Notified once a pass has freed the memory that it could.
-    pub(super) trim_finished: Arc<Notify>,
+    /// When the latest finished pass began. That pass has freed the memory that it could.
+    pub(super) trimmed_as_of: watch::Sender<Option<Instant>>,
+    /// Ends the wait for the next pass.
+    pub(super) trim_wanted: Arc<Notify>,
     pressure: Pressure,
     last_trim: TrimOutcome,
     /// The reading with which later ones are compared, so that slow growth adds up to a change.
@@ -48,7 +50,8 @@ impl MemoryPoll {
         MemoryPoll {
             data,
             reading,
-            trim_finished: Arc::default(),
+            trimmed_as_of: watch::Sender::new(None),
+            trim_wanted: Arc::default(),
             pressure: Pressure::default(),
             last_trim: TrimOutcome::NothingToTrim,
             baseline: Reading::new(),
@@ -63,6 +66,7 @@ impl Job for MemoryPoll {
 
     async fn run_once(&mut self) {
         let Ok(messages) = self.data.storage.messages() else { return };
+        let started_at = Instant::now();
         // The health check reports that Redis is unavailable. Without nodes, the report is cleared.
         let nodes = messages.memory_by_node().await;
         let nodes = nodes
@@ -72,7 +76,7 @@ impl Job for MemoryPoll {
         self.reading.send_replace(nodes.clone());
         let rule = TrimRule { is_short, target_percent: TRIM_TARGET_PERCENT };
         self.last_trim = self.pressure.trim(&self.data, &nodes, rule).await;
-        self.trim_finished.notify_one();
+        self.trimmed_as_of.send_replace(Some(started_at));
         if !is_about_equal(&self.baseline, &nodes) {
             self.baseline = nodes;
             self.changed_at = Instant::now();
@@ -88,7 +92,7 @@ impl Job for MemoryPoll {
         };
         let longest = self.reading.borrow().values().map(longest_delay).min().unwrap_or(MIN_DELAY);
         let while_unchanged = quiet_delay(self.changed_at.elapsed(), MIN_DELAY, longest);
-        tokio::time::sleep(delay.max(while_unchanged)).await;
+        let _ = tokio::time::timeout(delay.max(while_unchanged), self.trim_wanted.notified()).await;
     }
 }
 

@@ -16,7 +16,9 @@ pub const ENABLE_APPEND_ONLY_FILE: &str = "Run CONFIG SET appendonly yes and CON
 /// Describes a node that is full, is filling up or has no limit, as far as one reading shows that.
 #[must_use]
 pub fn memory_problem(node: &str, memory: &NodeMemory) -> Option<Problem> {
-    match shortage(memory, false) {
+    // Only a measurement shows whether a backlog is close to being refused, so any node at that level counts.
+    let may_refuse_soon = (Level::of(memory) >= Level::Warn).then_some(MemoryCondition::Filling);
+    match shortage(memory, false).or(may_refuse_soon) {
         Some(condition) => Some(shortage_problem(node, memory, condition, None, None)),
         None => no_limit_problem(node, memory),
     }
@@ -173,6 +175,33 @@ pub(super) fn next_step(cause: &Cause) -> NextStep {
         Holder::DeadLetters => ("Redrive or purge the dead letters", Action::ShowDeadLetters),
     };
     NextStep::new(text, action)
+}
+
+/// The problems that keep a group behind. Each must end before the steps of the later ones can help.
+const CAUSES_OF_BACKLOG: [ProblemKind; 8] = [
+    ProblemKind::ShardMissing,
+    ProblemKind::Paused,
+    ProblemKind::NoConsumer,
+    ProblemKind::Failing,
+    ProblemKind::Declining,
+    ProblemKind::Stalled,
+    ProblemKind::MemberMisbehaving,
+    ProblemKind::Behind,
+];
+
+/// Returns the step of the one among a group's `problems` that keeps it behind, in `shards` if they are given.
+pub(super) fn step_of_own_problem<'p>(
+    problems: &'p [Problem],
+    shards: Option<&ShardSet>,
+) -> Option<&'p NextStep> {
+    let is_relevant = |problem: &&Problem| {
+        problem.shards.is_empty()
+            || shards.is_none_or(|shards| shards.iter().any(|shard| problem.shards.contains(shard)))
+    };
+    CAUSES_OF_BACKLOG.iter().find_map(|kind| {
+        let of_kind = problems.iter().filter(|problem| problem.kind == *kind);
+        of_kind.filter(is_relevant).find_map(|problem| problem.next_step.as_ref())
+    })
 }
 
 /// Returns a node's problem, with the step for `group` if that is the one to free most memory.

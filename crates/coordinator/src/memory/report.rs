@@ -1,21 +1,23 @@
 //! Turns the result of a check into the problems of nodes and streams, and logs the new ones.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::time::Duration;
 
 use rsc_actors::Registry;
 use rsc_protocol::memory::{MemoryCondition, MemoryProblem};
-use rsc_protocol::problems::Problem;
+use rsc_protocol::problems::{Action, NextStep, Problem};
 use rsc_protocol::{GroupKey, ShardSet};
 use rsc_store::NodeMemory;
 use tokio::time::Instant;
 
 use super::Reading;
-use super::decision::{Cause, Decision, outgrowing_bytes, shortage};
+use super::decision::{Cause, Decision, filling_groups, outgrowing_bytes, shortage};
 use super::largest_streams::{largest_streams, other_bytes};
 use super::measurement::Measurement;
-use super::problems::{Fullness, eviction_problem, no_limit_problem, shards_problem, shortage_problem};
+use super::problems::{
+    Fullness, eviction_problem, no_limit_problem, shards_problem, shortage_problem, step_of_own_problem,
+};
 use super::thresholds::percent_of_limit;
 
 /// A full node or shard accepts a few messages whenever some memory is freed. It counts as full for this
@@ -37,8 +39,25 @@ pub(super) struct Report {
 
 pub(super) struct NodeFinding {
     pub(super) problem: MemoryProblem,
-    /// The prefixes of the streams whose groups list the problem, or `None` for all.
-    streams: Option<HashSet<String>>,
+    listed_by: ListedBy,
+}
+
+/// The groups that have a node's problem among their own. In the others, it would hide what ails them.
+enum ListedBy {
+    AllGroups,
+    /// The groups of the streams with these prefixes.
+    Streams(HashSet<String>),
+    Groups(HashSet<GroupKey>),
+}
+
+impl ListedBy {
+    fn includes(&self, group: &GroupKey) -> bool {
+        match self {
+            ListedBy::AllGroups => true,
+            ListedBy::Streams(prefixes) => prefixes.contains(group.stream_prefix()),
+            ListedBy::Groups(groups) => groups.contains(group),
+        }
+    }
 }
 
 /// Shards that are full or nearly full.
@@ -49,6 +68,14 @@ pub(super) struct StreamFinding {
     is_group_loaded: bool,
 }
 
+/// A step that says no more than that a group should catch up.
+struct CatchUpStep<'r> {
+    group: GroupKey,
+    /// The shards that the step is about, or `None` for the whole group.
+    shards: Option<&'r ShardSet>,
+    step: &'r mut NextStep,
+}
+
 #[derive(Clone)]
 struct Mark {
     cause: Cause,
@@ -56,12 +83,10 @@ struct Mark {
 }
 
 impl Report {
-    /// Returns the most serious problem of each condition that affects a stream.
-    pub(super) fn node_problems_of(&self, prefix: &str) -> Vec<&MemoryProblem> {
-        let affects =
-            |finding: &&NodeFinding| finding.streams.as_ref().is_none_or(|streams| streams.contains(prefix));
-        let mut problems: Vec<_> =
-            self.node_findings.iter().filter(affects).map(|finding| &finding.problem).collect();
+    /// Returns the most serious problem of each condition that a group lists.
+    pub(super) fn node_problems_of(&self, group: &GroupKey) -> Vec<&MemoryProblem> {
+        let listed = self.node_findings.iter().filter(|finding| finding.listed_by.includes(group));
+        let mut problems: Vec<_> = listed.map(|finding| &finding.problem).collect();
         problems.dedup_by_key(|problem| problem.condition);
         problems
     }
@@ -112,18 +137,66 @@ impl Report {
             let largest_streams = largest_streams(memory, &footprints);
             let problem = MemoryProblem { node: node.clone(), condition, problem, largest_streams };
             let with_shards = footprints.iter().filter(|(_, footprint)| !footprint.routed.is_empty());
-            // The only master has every stream, also those that have not been loaded.
-            let streams =
-                (nodes.len() > 1).then(|| with_shards.map(|(prefix, _)| (*prefix).to_owned()).collect());
-            node_findings.push(NodeFinding { problem, streams });
+            let listed_by = match condition {
+                // The only master has every stream, also those that have not been loaded.
+                MemoryCondition::Full if nodes.len() == 1 => ListedBy::AllGroups,
+                MemoryCondition::Full => {
+                    ListedBy::Streams(with_shards.map(|(prefix, _)| (*prefix).to_owned()).collect())
+                }
+                _ => ListedBy::Groups(filling_groups(memory, &footprints)),
+            };
+            node_findings.push(NodeFinding { problem, listed_by });
         }
         node_findings.sort_by_key(|finding| finding.problem.condition);
 
         let stream_findings = stream_findings(registry, &marks, decisions);
-        let report = Report { nodes, node_findings, stream_findings, rejected_at, marks };
-        report.log_node_changes(self);
-        report.log_stream_changes(self);
-        report
+        Report { nodes, node_findings, stream_findings, rejected_at, marks }
+    }
+
+    /// Returns the groups whose next step is only to catch up.
+    pub(super) fn groups_to_catch_up(&mut self) -> BTreeSet<GroupKey> {
+        self.catch_up_steps().into_iter().map(|step| step.group).collect()
+    }
+
+    /// Replaces the advice that `group` should catch up with the step of the problem that keeps it behind.
+    pub(super) fn advise(&mut self, group: &GroupKey, problems: &[Problem]) {
+        for CatchUpStep { shards, step, .. } in
+            self.catch_up_steps().into_iter().filter(|step| step.group == *group)
+        {
+            if let Some(own) = step_of_own_problem(problems, shards) {
+                step.clone_from(own);
+            }
+        }
+    }
+
+    fn catch_up_steps(&mut self) -> Vec<CatchUpStep<'_>> {
+        let mut steps = Vec::new();
+        for stream in self.node_findings.iter_mut().flat_map(|finding| &mut finding.problem.largest_streams) {
+            if let Some(name) = &stream.consumer_group
+                && let Ok(group) = GroupKey::new(&stream.stream_prefix, name)
+            {
+                steps.push(CatchUpStep { group, shards: None, step: &mut stream.next_step });
+            }
+        }
+        for (prefix, findings) in &mut self.stream_findings {
+            // The action of a finding that other groups list would apply to those.
+            for StreamFinding { cause, problem, .. } in
+                findings.iter_mut().filter(|finding| finding.is_group_loaded)
+            {
+                if let Some(step) = &mut problem.next_step
+                    && let Ok(group) = GroupKey::new(prefix, &cause.group)
+                {
+                    steps.push(CatchUpStep { group, shards: Some(&problem.shards), step });
+                }
+            }
+        }
+        steps.retain(|catch_up| catch_up.step.action == Action::ShowLag);
+        steps
+    }
+
+    pub(super) fn log_changes(&self, before: &Report) {
+        self.log_node_changes(before);
+        self.log_stream_changes(before);
     }
 
     /// Returns when each of `nodes` last rejected a command, given that this is the previous report.
@@ -201,16 +274,17 @@ impl Report {
 
 /// Reports the settings of a node that put messages at risk.
 fn setting_findings(node: &str, memory: &NodeMemory) -> impl Iterator<Item = NodeFinding> {
-    let finding = |problem, streams| {
-        let condition = MemoryCondition::MayEvict;
+    let finding = |condition, problem, listed_by| {
         let problem =
             MemoryProblem { node: node.to_owned(), condition, problem, largest_streams: Vec::new() };
-        NodeFinding { problem, streams }
+        NodeFinding { problem, listed_by }
     };
     // Eviction affects every stream, because metadata can be on any node.
-    let eviction = eviction_problem(node, memory).map(|problem| finding(problem, None));
+    let eviction = eviction_problem(node, memory)
+        .map(|problem| finding(MemoryCondition::MayEvict, problem, ListedBy::AllGroups));
     // It is the default of Redis to have no limit. That must not hide the status of every group.
-    let no_limit = no_limit_problem(node, memory).map(|problem| finding(problem, Some(HashSet::new())));
+    let no_limit = no_limit_problem(node, memory)
+        .map(|problem| finding(MemoryCondition::NoLimit, problem, ListedBy::Groups(HashSet::new())));
     eviction.into_iter().chain(no_limit)
 }
 

@@ -77,6 +77,13 @@ pub(super) fn would_relieve(memory: &NodeMemory, bytes: u64) -> bool {
     percent(bytes, max_bytes) >= 100 - FILLING_PERCENT
 }
 
+/// Returns whether a node that refuses shards has gained 1% of its `maxmemory` since an `earlier` reading.
+pub(super) fn is_still_filling(memory: &NodeMemory, earlier: &NodeMemory) -> bool {
+    let MemoryUsage::Limited { used_bytes, max_bytes } = memory.usage else { return false };
+    let MemoryUsage::Limited { used_bytes: earlier_bytes, .. } = earlier.usage else { return false };
+    Level::of(memory) >= Level::Refuse && percent(used_bytes.saturating_sub(earlier_bytes), max_bytes) >= 1
+}
+
 /// Returns the share of its `maxmemory` that a node uses, if it has one and says so.
 pub(super) fn percent_of_limit(memory: &NodeMemory) -> Option<u64> {
     let MemoryUsage::Limited { used_bytes, max_bytes } = memory.usage else { return None };

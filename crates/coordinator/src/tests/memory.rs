@@ -48,13 +48,14 @@ async fn setup() -> (RedisServer, Coordinator) {
 
 fn new_jobs(coordinator: &Coordinator) -> (MemoryPoll, MemoryCheck) {
     let poll = MemoryPoll::new(Arc::clone(coordinator.data()));
-    let check = MemoryCheck::new(Arc::clone(coordinator.memory()), &poll, coordinator.sampler.clone());
+    let check = coordinator.memory_check(&poll);
     (poll, check)
 }
 
-/// Runs a check that knows nothing of earlier ones, as after a restart.
+/// Runs a check that knows nothing of earlier ones, as after a restart. Without a poll, nothing is trimmed.
 async fn check(coordinator: &Coordinator) {
-    let (_poll, mut check) = new_jobs(coordinator);
+    let (poll, mut check) = new_jobs(coordinator);
+    drop(poll);
     check.run_once().await;
 }
 
@@ -141,7 +142,65 @@ fn node_that_passes_a_threshold_ends_the_pause() {
         check.run_once().await;
         assert_eq!(store.calls("shard_sizes"), measurements, "the first measurement has started a pause");
         fill(&server, 81);
-        check.run_once().await;
+        tokio::join!(check.run_once(), pass_on_request(&mut poll));
+        assert_eq!(marked(&server, "orders"), [0]);
+    });
+}
+
+/// Runs a pass once the check asks for one.
+async fn pass_on_request(poll: &mut MemoryPoll) {
+    poll.wait(Duration::from_secs(1)).await;
+    poll.run_once().await;
+}
+
+#[test]
+fn new_mark_needs_a_reading_that_follows_the_trimming() {
+    with_real_clock(async {
+        for (is_history, expected) in [(true, &[][..]), (false, &[0])] {
+            let (server, coordinator) = setup().await;
+            add(&server, "orders:0", 6_000);
+            if is_history {
+                add(&server, "orders:1", 12_000);
+                acknowledge_all(&server, "orders:1", "billing");
+            } else {
+                server.exec(&["SETRANGE", "cache", "12000000", "x"]);
+            }
+            fill(&server, 88);
+            let (mut poll, mut check) = new_jobs(&coordinator);
+            tokio::join!(check.run_once(), pass_on_request(&mut poll));
+            assert_eq!(marked(&server, "orders"), expected, "history: {is_history}");
+        }
+    });
+}
+
+#[test]
+fn new_mark_does_not_wait_for_slow_trimming_while_the_node_fills() {
+    with_real_clock(async {
+        let (server, coordinator) = setup().await;
+        add(&server, "orders:0", 20_000);
+        fill(&server, 81);
+        let (poll, mut check) = new_jobs(&coordinator);
+        let flood = async {
+            poll.wait(Duration::from_secs(1)).await;
+            add(&server, "orders:0", 1_000);
+            Instant::now()
+        };
+        let ((), flooded_at) = tokio::join!(check.run_once(), flood);
+        assert_eq!(marked(&server, "orders"), [0]);
+        assert!(flooded_at.elapsed() < Duration::from_secs(4), "{:?}", flooded_at.elapsed());
+    });
+}
+
+#[test]
+fn stream_that_is_denied_does_not_keep_another_from_being_marked() {
+    with_real_clock(async {
+        let (server, coordinator) = setup().await;
+        create_loaded(&coordinator, &key("clicks", "g"), 2).await;
+        add(&server, "orders:0", 20_000);
+        fill(&server, 87);
+        server.exec(&["ACL", "SETUSER", "default", "resetkeys", "~[^c]*", "~c[^l]*"]);
+        assert!(server.try_query::<u64>(&["XLEN", "clicks:0"]).is_err());
+        check(&coordinator).await;
         assert_eq!(marked(&server, "orders"), [0]);
     });
 }

@@ -145,6 +145,7 @@ impl Client {
             let page: GroupList = self.get(&["monitoring", "groups"], &query).await?.value;
             list.groups.extend(page.groups);
             list.missing.extend(page.missing);
+            list.memory_problems = page.memory_problems;
             list.next = page.next;
             if list.next.is_none() {
                 break;

@@ -3,6 +3,7 @@
 use clap::Args;
 use rsc_protocol::MetadataVersion;
 use rsc_protocol::admin::GroupResponse;
+use rsc_protocol::memory::MemoryCondition;
 use rsc_protocol::problems::GroupProblems;
 
 use super::lag::{backlog_fields, rate};
@@ -26,7 +27,7 @@ pub(crate) fn has_metadata(group: &GroupResponse) -> bool {
 }
 
 pub(crate) async fn groups(client: &Client, screen: &Screen, _: &GroupsArguments) -> CommandResult {
-    let list = client.groups(None).await?;
+    let mut list = client.groups(None).await?;
     if screen.is_json() {
         let json = serde_json::to_string(&list).map_err(|error| CommandError::failed(error.to_string()))?;
         return screen.json(&json);
@@ -55,7 +56,14 @@ pub(crate) async fn groups(client: &Client, screen: &Screen, _: &GroupsArguments
     } else {
         table.print()?;
     }
-    problems::print(screen, &problems::list_titles(&GroupProblems::of(list.groups)))?;
+    let mut groups = GroupProblems::of(list.groups);
+    // It is the default of Redis to have no limit, and no group suffers from that yet.
+    list.memory_problems.retain(|node| node.condition != MemoryCondition::NoLimit);
+    if !list.memory_problems.is_empty() {
+        problems::print(screen, &problems::describe_nodes(&list.memory_problems))?;
+        groups = problems::without_nodes(groups);
+    }
+    problems::print(screen, &problems::list_titles(&groups))?;
     for key in &list.missing {
         screen.print(&escaped(&format!("{key} is indexed but its metadata is missing: run rsc doctor")))?;
     }

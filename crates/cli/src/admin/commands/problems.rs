@@ -119,11 +119,16 @@ pub(super) fn describe<'p>(names: Names<'_>, problems: impl IntoIterator<Item = 
 
 /// Describes the problems of several groups in full, as escaped lines.
 pub(super) fn describe_groups(groups: &[GroupProblems]) -> Vec<String> {
-    let describe =
-        |GroupProblems { stream_prefix: stream, consumer_group: group, problems }: &GroupProblems| {
-            lines(&format!("{stream}/{group}: "), Names { stream, group }, problems)
-        };
-    groups.iter().flat_map(describe).collect()
+    groups.iter().flat_map(|group| describe_of_group(group, &group.problems)).collect()
+}
+
+/// Describes some `problems` of a group among several, as escaped lines.
+pub(super) fn describe_of_group<'p>(
+    group: &GroupProblems,
+    problems: impl IntoIterator<Item = &'p Problem>,
+) -> Vec<String> {
+    let GroupProblems { stream_prefix: stream, consumer_group: group, .. } = group;
+    lines(&format!("{stream}/{group}: "), Names { stream, group }, problems)
 }
 
 /// Lists the titles of the groups' problems, and then the command that has the details, as escaped lines.
@@ -146,9 +151,7 @@ pub(super) fn list_titles(groups: &[GroupProblems]) -> Vec<String> {
 /// Removes the problems that [`describe_nodes`] has, which every group on a node would repeat.
 pub(super) fn without_nodes(mut groups: Vec<GroupProblems>) -> Vec<GroupProblems> {
     for group in &mut groups {
-        group
-            .problems
-            .retain(|problem| problem.kind != ProblemKind::RedisMemory || !problem.shards.is_empty());
+        group.problems.retain(|problem| !problem.is_about_node());
     }
     groups
 }

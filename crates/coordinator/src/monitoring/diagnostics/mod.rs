@@ -11,6 +11,7 @@ mod tests;
 
 pub use assignments::assignments;
 pub use members::members;
+pub(crate) use responses::Diagnosis;
 pub use responses::{MAX_LISTED_PROBLEMS, add_message_data, add_problems, group_list, summary, top_groups};
 
 pub use crate::monitoring::problems::problems;

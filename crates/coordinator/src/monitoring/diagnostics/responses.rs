@@ -1,7 +1,9 @@
 //! Adds the list of problems to the responses that summarize groups.
 
 use std::collections::HashSet;
+use std::sync::Arc;
 
+use futures_util::future::BoxFuture;
 use futures_util::{StreamExt, stream};
 use rsc_protocol::GroupKey;
 use rsc_protocol::admin::GroupResponse;
@@ -10,6 +12,9 @@ use rsc_protocol::lag::{GroupLag, LagList};
 use rsc_protocol::problems::{Problem, ProblemKind, Severity};
 
 use super::problems;
+use crate::memory::check::GroupDiagnosis;
+use crate::monitoring::lag::sampler::Sampler;
+use crate::query::Queries;
 use crate::{Coordinator, CoordinatorError, GroupList, GroupQuery, ListedGroup, StreamFilter, TopQuery};
 
 /// The most problems of one group in a response about several groups.
@@ -32,7 +37,8 @@ pub async fn group_list(
 ) -> Result<GroupList, CoordinatorError> {
     let is_wanted = |stream: &str| query.stream.as_deref().is_none_or(|wanted| wanted == stream);
     coordinator.refresh_lag(|stream| allows(stream) && is_wanted(stream)).await;
-    coordinator.queries().list(query, allows, |group| list_item(coordinator, group)).await
+    let list = coordinator.queries().list(query, allows, |group| list_item(coordinator, group)).await?;
+    Ok(GroupList { memory_problems: coordinator.memory().problems(allows), ..list })
 }
 
 /// Summarizes the groups that most need attention, and adds up the samples of the others.
@@ -48,7 +54,7 @@ pub async fn top_groups(
     if !others.is_empty() {
         list.omitted = Some(add_up(coordinator, &others, &list.groups));
     }
-    Ok(list)
+    Ok(GroupList { memory_problems: coordinator.memory().problems(allows), ..list })
 }
 
 fn list_item(coordinator: &Coordinator, group: ListedGroup) -> GroupResponse {
@@ -59,8 +65,10 @@ fn list_item(coordinator: &Coordinator, group: ListedGroup) -> GroupResponse {
 
 /// Returns the severity of the worst sampled problem, other than one that all groups on a Redis node have.
 fn own_severity(lag: &GroupLag) -> Severity {
-    let is_own = |problem: &&Problem| problem.kind != ProblemKind::RedisMemory || !problem.shards.is_empty();
-    lag.problems.iter().find(is_own).map_or(Severity::Info, |problem| problem.severity)
+    let is_full_node = |problem: &Problem| {
+        problem.kind == ProblemKind::RedisMemory && problem.is_error() && problem.shards.is_empty()
+    };
+    lag.problems.iter().find(|problem| !is_full_node(problem)).map_or(Severity::Info, |problem| problem.severity)
 }
 
 fn add_up(coordinator: &Coordinator, omitted: &[GroupKey], listed: &[GroupResponse]) -> OmittedGroups {
@@ -87,6 +95,21 @@ fn add_up(coordinator: &Coordinator, omitted: &[GroupKey], listed: &[GroupRespon
         }
     }
     totals
+}
+
+/// Gives the memory check the problems of the groups that fill Redis.
+pub(crate) struct Diagnosis {
+    pub(crate) queries: Arc<Queries>,
+    pub(crate) sampler: Arc<Sampler>,
+}
+
+impl GroupDiagnosis for Diagnosis {
+    fn problems<'a>(&'a self, group: &'a GroupKey) -> BoxFuture<'a, Vec<Problem>> {
+        Box::pin(async move {
+            let snapshot = self.queries.snapshot(group).await;
+            problems(snapshot.as_ref(), &self.sampler.summary(group))
+        })
+    }
 }
 
 /// Reads the metadata of the listed groups, and completes their problems.

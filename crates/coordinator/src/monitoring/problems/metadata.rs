@@ -33,7 +33,10 @@ pub fn problems(snapshot: Result<&GroupSnapshot, &CoordinatorError>, lag: &Group
             problems.extend(ownership::problems(snapshot, &jobs));
         }
     }
-    problems.sort_by_key(|problem| (problem.severity, problem.kind));
+    // The first problem is the group's status, which a warning about its Redis node must not hide.
+    problems.sort_by_key(|problem| {
+        (problem.severity, problem.is_about_node() && !problem.is_error(), problem.kind)
+    });
     problems
 }
 
