@@ -68,7 +68,7 @@ groups:
           severity: critical
         annotations:
           summary: Redis rejects commands from the coordinators
-          description: Common causes are ACLs, a read-only replica, a failed snapshot and disabled commands. Run rsc doctor.
+          description: Common causes are ACLs, a read-only replica, a failed snapshot and disabled commands. Run rsc doctor with a coordinator's configuration.
           runbook_url: docs/runbooks/redis-commands-rejected.md
 
       # Present during an outage that has paged, and while clients recover from it.
@@ -358,7 +358,7 @@ groups:
           severity: warning
         annotations:
           summary: Coordinator {{ $labels.instance }} is degraded
-          description: It lacks a Redis server, permission, command or replica. rsc health gives the reason, and rsc doctor suggests a fix.
+          description: It lacks a Redis server, permission, command or replica. rsc health gives the reason, and rsc doctor, with the coordinator's configuration, suggests a fix.
           runbook_url: docs/runbooks/other.md#health-is-degraded
       - alert: RscCommitsSlow
         expr: |
@@ -401,7 +401,7 @@ groups:
           summary: >-
             {{ if $labels.cause }}The maxmemory-policy of Redis can evict messages and group metadata{{ else }}Group
             metadata had a TTL, was briefly unreadable, or is ahead of the Redis clock{{ end }}
-          description: The groups still work. Run rsc doctor, and see the coordinators' logs.
+          description: The groups still work. Run rsc doctor with a coordinator's configuration, and see the coordinators' logs.
           runbook_url: docs/runbooks/metadata-lost-or-corrupt.md#metadata-is-at-risk
       - alert: RscRecordsLost
         expr: |

@@ -46,6 +46,8 @@ pub(crate) struct LoadedConfig {
     pub(crate) config: Config,
     /// Human-readable names of the layers that were merged, in order.
     pub(crate) layers: Vec<String>,
+    /// Whether there is no file, and nothing else names a Redis server.
+    pub(crate) is_unconfigured: bool,
 }
 
 /// Reads, merges and validates the configuration.
@@ -99,7 +101,12 @@ pub(crate) fn load(sources: &Sources) -> Result<LoadedConfig, ConfigError> {
     };
     scale_defaults_to_lease(&mut config, &origin);
     validate::check(&config, &origin)?;
-    Ok(LoadedConfig { config, layers: layers.into_iter().map(|layer| one_line(layer.origin)).collect() })
+    let is_unconfigured = sources.file.is_none() && origin("redis.urls") == Origin::Default;
+    Ok(LoadedConfig {
+        config,
+        is_unconfigured,
+        layers: layers.into_iter().map(|layer| one_line(layer.origin)).collect(),
+    })
 }
 
 /// Lowers default timeouts to fit the configured lease and mutex TTL, so that setting only a short

@@ -28,6 +28,12 @@ use crate::server::deployment::OtherDeployment;
 /// The instance name in mutex tokens and `CLIENT LIST`.
 const INSTANCE: &str = "operator";
 
+/// These commands read Redis, so the address of a coordinator, as in `operator.env`, does not help them.
+const NO_CONFIGURATION: &str =
+    "no configuration was given, so this command uses the default address of Redis";
+const NO_CONFIGURATION_HINT: &str = "run it where a coordinator runs, with --config FILE or RSC_CONFIG, or pass \
+                                     --redis-url; RSC_COORDINATOR does not name the Redis server";
+
 /// Selects groups. An empty filter matches all of them.
 #[derive(Args, Clone, Debug, Default)]
 pub(crate) struct GroupFilter {
@@ -91,6 +97,9 @@ fn run(
     loaded: LoadedConfig,
     tool: impl AsyncFnOnce(&RedisContext) -> anyhow::Result<ExitCode>,
 ) -> anyhow::Result<ExitCode> {
+    if loaded.is_unconfigured && loaded.config.store.store_type != StoreType::Memory {
+        print_line(&format!("warning: {NO_CONFIGURATION}; {NO_CONFIGURATION_HINT}"));
+    }
     run_on_any_database(loaded, async |redis| {
         if let Some(id) = redis.config.store.deployment_id.as_deref()
             && let Some(other) = OtherDeployment::find(Some(id), redis.store.deployment().await?.as_deref())

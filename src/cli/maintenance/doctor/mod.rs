@@ -28,7 +28,7 @@ use rsc_process::stdio;
 use rsc_redis::Hint;
 use rsc_store::{HealthCheck, NodeRole, RedisNode, StoreError};
 
-use super::RedisContext;
+use super::{NO_CONFIGURATION, NO_CONFIGURATION_HINT, RedisContext};
 use crate::cli::args::StoreArguments;
 use crate::config::{LoadedConfig, RedisMode};
 use format::{addresses, count};
@@ -50,8 +50,9 @@ pub(crate) struct DoctorArguments {
 /// # Errors
 /// Fails if the report cannot be printed. Redis failures are reported as findings.
 pub(crate) fn run(loaded: LoadedConfig, arguments: &DoctorArguments) -> anyhow::Result<ExitCode> {
+    let is_unconfigured = loaded.is_unconfigured;
     super::run_on_any_database(loaded, async |redis| {
-        let report = run_checks(redis).await;
+        let report = run_checks(redis, is_unconfigured).await;
         match arguments.output {
             Output::Text => stdio::print(&report.text())?,
             Output::Json => {
@@ -64,10 +65,16 @@ pub(crate) fn run(loaded: LoadedConfig, arguments: &DoctorArguments) -> anyhow::
 }
 
 /// Runs the checks, ordered so that causes are reported before their symptoms.
-async fn run_checks(redis: &RedisContext) -> Report {
+async fn run_checks(redis: &RedisContext, is_unconfigured: bool) -> Report {
     let mut report = Report::default();
     let nodes = match redis.admin.nodes().await {
         Ok(nodes) => nodes,
+        // Advice on that server would mislead, because the coordinators probably use another.
+        Err(error) if is_unconfigured => {
+            let message = format!("{NO_CONFIGURATION}, which fails: {error}");
+            report.error("configuration", urls(redis), message, NO_CONFIGURATION_HINT);
+            return report;
+        }
         Err(error) => {
             report_connection_error(redis, &error, &mut report).await;
             if matches!(error, StoreError::Unavailable(_)) {
@@ -77,6 +84,9 @@ async fn run_checks(redis: &RedisContext) -> Report {
             return report;
         }
     };
+    if is_unconfigured {
+        report.warning("configuration", urls(redis), NO_CONFIGURATION, NO_CONFIGURATION_HINT);
+    }
     let quantifier = if redis.config.redis.urls.len() > 1 { "at least one " } else { "" };
     report.ok(
         "connection",

@@ -11,6 +11,7 @@ use crate::config::one_line;
 
 /// The stable finding IDs in check order, excluding `invariant.*`. Documented in docs/reference/doctor.md.
 const IDS: &[&str] = &[
+    "configuration",
     "connection",
     "nodes",
     "sentinels",
