@@ -26,6 +26,8 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// Exit code for an invalid configuration. clap uses the same code for invalid arguments.
 const BAD_CONFIGURATION: u8 = 2;
+/// Exit code of an admin command whose stream or group does not exist.
+const NOT_FOUND: u8 = 3;
 
 fn main() -> ExitCode {
     let _flushing = FlushGuard;
@@ -60,7 +62,17 @@ fn main() -> ExitCode {
         Command::Doctor(arguments) => with_configuration(arguments.config.sources(), |loaded| {
             cli::maintenance::doctor::run(loaded, &arguments)
         }),
-        Command::Produce(arguments) => finish(rsc_cli::stream::produce::run(&arguments)),
+        Command::Produce(arguments) => {
+            let result = rsc_cli::stream::produce::run(&arguments);
+            let is_rejected = result.as_ref().is_err_and(|error| {
+                matches!(error.downcast_ref(), Some(rsc_client::StartError::Rejected(_)))
+            });
+            let code = finish(result);
+            if is_rejected {
+                cli::print_whole_name_hint();
+            }
+            code
+        }
         Command::Repair { command: RepairCommand::Index(arguments) } => {
             with_configuration(arguments.config.sources(), |loaded| {
                 cli::maintenance::repair::run(loaded, &arguments)
@@ -75,7 +87,13 @@ fn main() -> ExitCode {
         Command::Restore(arguments) => with_configuration(arguments.config.sources(), |loaded| {
             cli::maintenance::restore::run(loaded, &arguments)
         }),
-        Command::Admin(command) => rsc_cli::admin::run(&command),
+        Command::Admin(command) => {
+            let code = rsc_cli::admin::run(&command);
+            if code == ExitCode::from(NOT_FOUND) {
+                cli::print_whole_name_hint();
+            }
+            code
+        }
         Command::Completions { shell } => finish(cli::completions(shell).and_then(|text| print(&text))),
         Command::ManPages { directory } => finish(cli::man_pages(&directory)),
     }

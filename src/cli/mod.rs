@@ -22,6 +22,7 @@ use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 use rsc_cli::admin::{self, AdminCommand, RepairShardsArguments};
 use rsc_cli::stream::consume::ConsumeArguments;
 use rsc_cli::stream::produce::ProduceArguments;
+use rsc_process::log_writer::print_line;
 use rsc_relay::RelayArguments;
 use rsc_sidecar::SidecarArguments;
 
@@ -32,6 +33,7 @@ use crate::cli::maintenance::backup::BackupArguments;
 use crate::cli::maintenance::doctor::DoctorArguments;
 use crate::cli::maintenance::repair::RepairIndexArguments;
 use crate::cli::maintenance::restore::RestoreArguments;
+use crate::config::one_line;
 
 /// The package version, followed by the commit if `build.rs` found one.
 const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), env!("RSC_BUILT_FROM"));
@@ -107,6 +109,14 @@ fn try_get_matches(arguments: Vec<OsString>) -> Result<ArgMatches, clap::Error> 
     let command = built_command();
     let arguments = names::split_group_name(&command, arguments);
     command.try_get_matches_from(arguments)
+}
+
+/// For a command that has not found its stream or group: says if a slash may have split the stream's name.
+pub(crate) fn print_whole_name_hint() {
+    let arguments: Vec<OsString> = std::env::args_os().collect();
+    if let Some(hint) = names::whole_name_hint(&built_command(), &arguments) {
+        print_line(&format!("hint: {}", one_line(hint)));
+    }
 }
 
 /// Returns the commands with the help that a terminal shows.

@@ -11,15 +11,30 @@ use std::ffi::OsString;
 use clap::{Arg, Command};
 use rsc_client::message_id;
 use rsc_protocol::monitoring::EntryId;
+use rsc_protocol::shell_quote;
 
 /// Returns `arguments`, which start with the program's name, with `STREAM/GROUP` as two words.
 ///
 /// `root` must be built. Arguments without such a name are returned unchanged.
 pub(super) fn split_group_name(root: &Command, arguments: Vec<OsString>) -> Vec<OsString> {
-    split(root, &arguments).unwrap_or(arguments)
+    split(root, &arguments).map_or(arguments, |split| split.arguments)
 }
 
-fn split(root: &Command, arguments: &[OsString]) -> Option<Vec<OsString>> {
+/// Says how to name the whole of a `STREAM/GROUP` in `arguments` as a stream, if the command needs no group.
+pub(super) fn whole_name_hint(root: &Command, arguments: &[OsString]) -> Option<String> {
+    let name = split(root, arguments)?.possible_stream?;
+    let form = shell_quote(&format!("{name}/"));
+    Some(format!("{name:?} was read as STREAM/GROUP; if all of it is the stream's name, write {form}"))
+}
+
+/// A command line whose `STREAM/GROUP` has become two words.
+struct Split {
+    arguments: Vec<OsString>,
+    /// The name as it was written, if the command would also take it as a stream without a group.
+    possible_stream: Option<String>,
+}
+
+fn split(root: &Command, arguments: &[OsString]) -> Option<Split> {
     let (command, depth) = invoked_command(root, arguments);
     let (path, words) = arguments.split_at_checked(depth + 1)?;
     let Words { options, mut positionals, program } = Words::of(command, words)?;
@@ -37,11 +52,14 @@ fn split(root: &Command, arguments: &[OsString]) -> Option<Vec<OsString>> {
     if !group.is_empty() {
         positionals.insert(group_index, group.into());
     }
-    if runs_program(command) {
-        return Some([path, &options, &positionals, &["--".into()], &program].concat());
-    }
-    // After `--`, a group whose name starts with a hyphen is not taken for an option.
-    Some([path, &options, &["--".into()], &positionals].concat())
+    let arguments = if runs_program(command) {
+        [path, &options, &positionals, &["--".into()], &program].concat()
+    } else {
+        // After `--`, a group whose name starts with a hyphen is not taken for an option.
+        [path, &options, &["--".into()], &positionals].concat()
+    };
+    let may_be_stream = !group.is_empty() && !declared[group_index].is_required_set();
+    Some(Split { arguments, possible_stream: may_be_stream.then_some(name) })
 }
 
 /// Returns whether the words after `--` are a program and its arguments.
