@@ -82,8 +82,8 @@ async fn create_and_scale_warn_about_uneven_masters() {
     let cluster = RedisCluster::start_with(ClusterSettings { masters: 6, ..ClusterSettings::default() });
     let daemon = Daemon::builder(&["--redis-mode", "cluster", "--redis-url", &cluster.urls()[0]]).start();
     let cli = Cli::for_daemon(&daemon);
-    let warning = "one of the 6 Redis masters has 4 of the 12 shards, so it does 2.0 times its share of the work; \
-                   with 48 shards, no master has more than 1.5 times its share";
+    let warning = "one of the 6 Redis masters has 4 of the 12 shards, so a backlog takes 2.0 times its share \
+                   of that master's memory, and is refused sooner; with 48 shards, no master has more than 1.5 times its share";
     for (command, warns) in [
         ("create orders --dry-run", true),
         ("create orders --shards 1", false),
@@ -95,5 +95,26 @@ async fn create_and_scale_warn_about_uneven_masters() {
         let shown = run.stdout + &run.stderr;
         assert_eq!(shown.contains("Redis masters"), warns, "{command}: {shown}");
         assert_eq!(shown.contains(warning), warns, "{command}: {shown}");
+    }
+    rsc_testkit::wait_until("a group is added without the warning", async || {
+        let run = cli.run(&["create", "orders", "audit", "--dry-run"]).await;
+        run.code == 0 && !(run.stdout + &run.stderr).contains("Redis masters")
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn error_shows_how_to_name_a_stream_with_a_slash() {
+    let redis = RedisServer::start();
+    let daemon = Daemon::redis(&redis).start();
+    let cli = Cli::for_daemon(&daemon);
+    cli.run(&["create", "webapp/user.created", "mail"]).await.expect_success();
+    let url = redis.url();
+    for (command, flags) in
+        [("produce", &["--count", "1", "--redis-url", &url][..]), ("tail", &[]), ("lag", &[])]
+    {
+        let run = cli.run(&[&[command, "webapp/user.created"], flags].concat()).await;
+        assert!(run.code != 0 && run.stderr.contains("write webapp/user.created/"), "{command}: {run:?}");
+        cli.run(&[&[command, "webapp/user.created/"], flags].concat()).await.expect_success();
     }
 }

@@ -42,8 +42,8 @@ fn describe(
         None => format!("no multiple of {COUNT_STEP} up to streams.max-shard-count spreads them evenly"),
     };
     Some(format!(
-        "one of the {masters} Redis masters has {} of the {shard_count} shards, so it does {:.1} times its \
-         share of the work; {advice}",
+        "one of the {masters} Redis masters has {} of the {shard_count} shards, so a backlog takes {:.1} times \
+         its share of that master's memory, and is refused sooner; {advice}",
         placement.most_shards(),
         placement.highest_load()
     ))

@@ -70,10 +70,12 @@ pub(crate) async fn of_removal(
     }))
 }
 
-/// Warns about the messages that new `groups`, which share a stream, will not get, and about uneven shards.
+/// Warns about the messages that new `groups`, which share a stream, will not get.
+/// The stream's first groups also get the warning about uneven shards, which later ones do not change.
 pub(crate) async fn of_creation(
     storage: &Storage,
     groups: &[Group],
+    are_first_groups: bool,
     start_position: Option<Position>,
 ) -> Vec<String> {
     let (mut warnings, missing_history, unsharded_key) = tokio::join!(
@@ -83,7 +85,7 @@ pub(crate) async fn of_creation(
     );
     warnings.extend(missing_history);
     warnings.extend(unsharded_key);
-    if let Some(group) = groups.first() {
+    if are_first_groups && let Some(group) = groups.first() {
         warnings.extend(placement::warning(storage, group.key.stream_prefix(), group.shard_count));
     }
     warnings

@@ -134,6 +134,8 @@ impl CreatePlan {
 /// The result of a creation.
 pub(crate) struct Created {
     pub(crate) groups: Vec<Group>,
+    /// Whether the stream had no group before.
+    pub(crate) are_first_groups: bool,
     /// The stream's retention, unless the store has no messages.
     pub(crate) retention: Option<Retention>,
 }
@@ -211,8 +213,13 @@ async fn create_locked(admin: &GroupAdmin, plan: &CreatePlan, stream_token: Mute
         settings = settings.with_retention(Retention::OF_NEW_STREAM);
     }
     let retention = admin.storage.store.message_store().map(|_| settings.retention());
+    let are_first_groups = others.is_empty();
     if plan.dry_run {
-        return Ok(Created { groups: preview(admin, plan, &template, &others).await?, retention });
+        return Ok(Created {
+            groups: preview(admin, plan, &template, &others).await?,
+            are_first_groups,
+            retention,
+        });
     }
     if settings.retention_window_ms.is_some() {
         // A running retention pass has already read the index, and finds the new groups here.
@@ -230,7 +237,7 @@ async fn create_locked(admin: &GroupAdmin, plan: &CreatePlan, stream_token: Mute
             return Err(error);
         }
     };
-    Ok(Created { groups: activate_all(admin, plan, reservations).await?, retention })
+    Ok(Created { groups: activate_all(admin, plan, reservations).await?, are_first_groups, retention })
 }
 
 /// Takes default retention back from a stream that was not created. If this fails, the stream is

@@ -66,8 +66,9 @@ impl GroupAdmin {
         let dry_run = request.dry_run;
         let start_position = request.start_position;
         let plan = CreatePlan::stream(&self.storage, stream_prefix, request)?;
-        let Created { groups, retention } = create::create(self, plan).await?;
-        let mut warnings = warnings::of_creation(&self.storage, &groups, start_position).await;
+        let Created { groups, are_first_groups, retention } = create::create(self, plan).await?;
+        let mut warnings =
+            warnings::of_creation(&self.storage, &groups, are_first_groups, start_position).await;
         warnings.extend(creation_warnings(&self.storage).await);
         Ok(CreateStreamResponse {
             stream_prefix: stream_prefix.to_owned(),
@@ -92,8 +93,9 @@ impl GroupAdmin {
         let dry_run = request.dry_run;
         let start_position = request.start_position;
         let plan = CreatePlan::group(&self.storage, group, request)?;
-        let Created { groups, retention } = create::create(self, plan).await?;
-        let mut warnings = warnings::of_creation(&self.storage, &groups, start_position).await;
+        let Created { groups, are_first_groups, retention } = create::create(self, plan).await?;
+        let mut warnings =
+            warnings::of_creation(&self.storage, &groups, are_first_groups, start_position).await;
         warnings.extend(creation_warnings(&self.storage).await);
         let created = groups.first().ok_or_else(CoordinatorError::internal)?;
         Ok(GroupResponse { dry_run, warnings, retention, ..created.response() })
