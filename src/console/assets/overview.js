@@ -331,7 +331,7 @@ export class OverviewPage {
     ].filter(Boolean);
     const kind = { UP: "good", DEGRADED: "bad", TERMINATING: "busy" }[health.status] || "";
     // A degraded group is already shown in the list, and a node that is short of memory above it.
-    const isShort = health.memoryProblems?.some(({ condition }) => condition !== "MAY_EVICT");
+    const isShort = health.memoryProblems?.some(({ condition }) => ["FULL", "FILLING"].includes(condition));
     const isShown = health.degradedGroups?.length || isShort;
     this.element.classList.toggle("degraded", health.status !== "UP" && (!isShown || Boolean(this.error)));
     replace(

@@ -120,7 +120,9 @@ export class StreamsPage {
         ),
       ]),
       windowMs === null
-        ? "off"
+        ? summary.settingsAreUnreadable
+          ? "unknown"
+          : "off"
         : [
             isDefault ? `up to ${duration(windowMs)}` : duration(windowMs),
             summary.retentionHeldBy.map((holder) => heldBack(holder, context)),
