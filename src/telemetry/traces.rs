@@ -16,6 +16,7 @@ use opentelemetry_otlp::{Protocol, SpanExporter, WithExportConfig, WithHttpConfi
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::propagation::TraceContextPropagator;
 use opentelemetry_sdk::trace::{SdkTracer, SdkTracerProvider};
+use rsc_process::trace_headers::TraceHeaders;
 use tracing::Span;
 use tracing_opentelemetry::OpenTelemetrySpanExt;
 
@@ -80,7 +81,7 @@ fn traces_url(endpoint: &str) -> String {
 ///
 /// A periodic request has no span unless it continues a trace.
 pub(crate) fn request_span(method: &str, path: &str, request_id: &str, headers: &HeaderMap) -> Span {
-    let parent = TraceContextPropagator::new().extract(&Headers(headers));
+    let parent = TraceContextPropagator::new().extract(&Headers(TraceHeaders::read(headers)));
     if is_periodic(path) && !parent.span().span_context().is_valid() {
         return Span::none();
     }
@@ -138,15 +139,20 @@ pub(crate) fn record_response(
     }
 }
 
-struct Headers<'a>(&'a HeaderMap);
+struct Headers<'a>(Option<TraceHeaders<'a>>);
 
 impl Extractor for Headers<'_> {
     fn get(&self, key: &str) -> Option<&str> {
-        self.0.get(key).and_then(|value| value.to_str().ok())
+        let headers = self.0.as_ref()?;
+        match key {
+            "traceparent" => Some(headers.parent),
+            "tracestate" => Some(&headers.state),
+            _ => None,
+        }
     }
 
     fn keys(&self) -> Vec<&str> {
-        self.0.keys().map(actix_web::http::header::HeaderName::as_str).collect()
+        vec!["traceparent", "tracestate"]
     }
 }
 

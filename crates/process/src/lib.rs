@@ -2,7 +2,7 @@
 //!
 //! This crate has no command of its own. The server, the command-line tools and the sidecar build on it.
 //!
-//! Each module imports only from those before it: `escape`, `time`, `open_files`, `signals`, `listener`,
+//! Each module imports only from those before it: `escape`, `time`, `trace_headers`, `open_files`, `signals`, `listener`,
 //! `log_writer`, `panic`, `logging`, `stdio`, `args`, `connection`, `client`.
 
 pub mod args;
@@ -17,3 +17,4 @@ pub mod panic;
 pub mod signals;
 pub mod stdio;
 pub mod time;
+pub mod trace_headers;

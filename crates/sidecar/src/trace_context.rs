@@ -14,7 +14,7 @@ pub(super) struct TraceContext<'a> {
 /// Returns the `traceparent` if it is valid, and with it the `tracestate` if that is valid too.
 pub(super) fn validate<'a>(parent: Option<&'a str>, state: Option<&'a str>) -> Option<TraceContext<'a>> {
     let parent = parent.filter(|parent| is_traceparent(parent))?;
-    Some(TraceContext { parent, state: state.filter(|state| is_tracestate(state)) })
+    Some(TraceContext { parent, state: state.and_then(shorten).filter(|state| is_tracestate(state)) })
 }
 
 fn is_traceparent(text: &str) -> bool {
@@ -27,8 +27,16 @@ fn is_traceparent(text: &str) -> bool {
     is_hex(version, 2) && version != "ff" && is_id(trace_id, 32) && is_id(span_id, 16) && is_hex(flags, 2)
 }
 
+/// Drops whole entries from the end of a `tracestate` until it fits.
+fn shorten(mut state: &str) -> Option<&str> {
+    while state.len() > MAX_TRACESTATE_BYTES {
+        state = state.rsplit_once(',')?.0.trim_end();
+    }
+    Some(state)
+}
+
 fn is_tracestate(text: &str) -> bool {
-    (1..=MAX_TRACESTATE_BYTES).contains(&text.len()) && text.bytes().all(|byte| matches!(byte, b' '..=b'~'))
+    !text.is_empty() && text.bytes().all(|byte| matches!(byte, b'\t' | b' '..=b'~'))
 }
 
 #[cfg(test)]
@@ -42,6 +50,8 @@ mod tests {
             validate(Some(valid), Some("a=b")),
             Some(TraceContext { parent: valid, state: Some("a=b") })
         );
+        let too_long = format!("a=b,\tc=d,e={}", "f".repeat(510));
+        assert_eq!(validate(Some(valid), Some(&too_long)).unwrap().state, Some("a=b,\tc=d"));
         for state in ["a=b\r\nx-admin: 1", "a=\u{e9}", &"a".repeat(513)] {
             assert_eq!(
                 validate(Some(valid), Some(state)),

@@ -67,7 +67,12 @@ async fn publishes_in_order_and_returns_each_outcome() {
         "requestBody/content/application~1json/schema",
         &serde_json::from_str(body).unwrap()
     ));
-    let response = post(&publish, &format!("{JSON}traceparent: {parent}\r\ntracestate: a=b\r\n"), body).await;
+    let response = post(
+        &publish,
+        &format!("{JSON}traceparent: {parent}\r\ntracestate: a=b\r\ntracestate: c=d\r\n"),
+        body,
+    )
+    .await;
     let entries: Vec<(String, Vec<Vec<u8>>)> = fixture.redis.command(&["XRANGE", "orders:0", "-", "+"]).await;
     let outcomes: Value =
         entries.iter().map(|(id, _)| json!({ "shard": 0, "id": format!("{id}@0"), "entryId": id })).collect();
@@ -75,7 +80,7 @@ async fn publishes_in_order_and_returns_each_outcome() {
     let fields: [&[u8]; 6] = [b"z", "é".as_bytes(), b"a", b"", b"raw", b"\xff\0"];
     assert_eq!(entries[0].1[..6], fields);
     let envelope: [(&str, &[u8]); 3] =
-        [("rsc-key", b"\xff"), ("rsc-traceparent", parent.as_bytes()), ("rsc-tracestate", b"a=b")];
+        [("rsc-key", b"\xff"), ("rsc-traceparent", parent.as_bytes()), ("rsc-tracestate", b"a=b,c=d")];
     for (name, value) in envelope {
         assert!(entries[1].1.chunks(2).any(|field| field == [name.as_bytes(), value]), "{name}");
     }

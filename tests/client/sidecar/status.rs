@@ -2,6 +2,7 @@
 
 use std::process::{Command, Stdio};
 
+use reqwest::Method;
 use rsc_testkit::{Api, RawConnection, RedisServer, free_port, wait_until};
 use rustix::process::Signal;
 use tokio::io::AsyncReadExt;
@@ -53,6 +54,21 @@ async fn is_not_ready_with_a_wrong_address() {
         command.arg("--status-listen=127.0.0.1:0").stdin(Stdio::piped());
         let _process = fixture.spawn_observed(command);
         fixture.wait_for_status("/readyz", reason).await;
+    }
+}
+
+#[tokio::test]
+async fn answers_head_like_get_and_names_the_allowed_methods() {
+    let fixture = Fixture::new(1).await;
+    let command = fixture.command("sidecar", &["--listen=127.0.0.1:0", "--status-listen=127.0.0.1:0"]);
+    let _sidecar = fixture.spawn_observed(command);
+    fixture.wait_for_status("/readyz", "UP").await;
+    let api = Api::new(&fixture.address("status on http://").await);
+    for path in ["/livez", "/readyz", "/metrics"] {
+        assert_eq!(api.request(Method::HEAD, path).send().await.unwrap().status(), 200, "{path}");
+        let refused = api.request(Method::POST, path).send().await.unwrap();
+        assert_eq!(refused.status(), 405, "{path}");
+        assert_eq!(refused.headers()["allow"], "GET, HEAD", "{path}");
     }
 }
 

@@ -61,9 +61,9 @@ impl StatusArguments {
             config
                 .app_data(exporter.clone())
                 .app_data(shared.clone())
-                .route("/livez", web::get().to(livez))
-                .route("/readyz", web::get().to(readyz))
-                .route("/metrics", web::get().to(metrics));
+                .service(web::resource("/livez").get(livez).head(livez))
+                .service(web::resource("/readyz").get(readyz).head(readyz))
+                .service(web::resource("/metrics").get(metrics).head(metrics));
         };
         let connections = Connections::new(MAX_CONNECTIONS, CONNECTION_GRACE);
         tokio::spawn(http_server::serve(socket, connections, KeepAlive::Disabled, Duration::ZERO, routes)?);

@@ -12,6 +12,7 @@ use futures_util::StreamExt;
 use percent_encoding::percent_decode_str;
 use rsc_client::producer::{Message, PublishError, Published};
 use rsc_process::client::http_server::Connections;
+use rsc_process::trace_headers::TraceHeaders;
 use rsc_protocol::ErrorCode;
 use rsc_protocol::names::check_stream_prefix;
 use serde::Serialize;
@@ -174,7 +175,9 @@ async fn receive(
         })??;
     let messages = Messages::parse(&body).map_err(|error| Rejection::new(StatusCode::BAD_REQUEST, error))?;
     reservation.grow(messages.overhead())?;
-    let context = trace_context::validate(text(headers, "traceparent"), text(headers, "tracestate"));
+    let trace = TraceHeaders::read(headers);
+    let context =
+        trace.as_ref().and_then(|trace| trace_context::validate(Some(trace.parent), Some(&trace.state)));
     let Some(TraceContext { parent, state: tracestate }) = context else {
         return Ok((messages.list, reservation));
     };
