@@ -5,8 +5,8 @@ use std::path::Path;
 use rsc_protocol::keys::Keys;
 use rsc_protocol::resize::MigrationState;
 use rsc_testkit::{
-    Api, Daemon, DaemonBuilder, Member, RedisServer, Stream, Tool, heartbeat_until_stable, monitoring_path,
-    wait_until,
+    Api, Cli, Daemon, DaemonBuilder, Member, RedisServer, Stream, Tool, heartbeat_until_stable,
+    monitoring_path, wait_until,
 };
 use serde_json::json;
 
@@ -142,6 +142,15 @@ async fn coordinator_needs_exactly_the_shipped_permissions() {
     assert_eq!(acl_log(&redis).await, [""; 0]);
     assert_eq!(unused(&redis).await, [""; 0]);
     assert!(!daemon.log().contains("rejects required commands"), "{}", daemon.log());
+}
+
+#[tokio::test]
+async fn skip_in_a_mistyped_stream_is_not_a_missing_permission() {
+    let directory = tempfile::tempdir().unwrap();
+    let redis = server(&directory);
+    let daemon = daemon(&redis).start();
+    let output = Cli::for_daemon(&daemon).run(&["skip", "order", "billing", "--key", "a", "--yes"]).await;
+    assert!(output.stderr.contains("GROUP_NOT_FOUND"), "{output:?}");
 }
 
 /// The runbooks end with a clean doctor run, so that must be possible for the recommended user.

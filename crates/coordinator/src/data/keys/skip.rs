@@ -97,9 +97,11 @@ impl DataOperations {
 
 impl Skip {
     async fn run(&self, scope: &Scope, dry_run: bool) -> Result<SkipResponse> {
+        // This comes first, because Redis may deny the keys of a mistyped stream.
+        let group = load_group(&self.data.catalog, &self.group).await?;
         // The messages are found to be pending after this, so their dead letters come later.
         let newest_dead_letter = newest_id(&self.data.storage, &self.dead_letter_key).await?;
-        let (group, targets) = self.find_targets(scope).await?;
+        let targets = self.find_targets(&group, scope).await?;
         let mut response = SkipResponse {
             dry_run,
             dead_letter_key: self.dead_letter_key.clone(),
@@ -139,24 +141,22 @@ impl Skip {
     }
 
     /// Finds the messages, and checks only the owners of their shards.
-    async fn find_targets(&self, scope: &Scope) -> Result<(Group, Targets)> {
-        let group = load_group(&self.data.catalog, &self.group).await?;
+    async fn find_targets(&self, group: &Group, scope: &Scope) -> Result<Targets> {
         let targets = match scope {
             Scope::One { shard, id } => {
-                self.data.check_owners(&group, &ShardSet::from_iter([*shard])).await?;
-                skip_targets::by_id(&self.data, &group, *shard, *id).await?
+                self.data.check_owners(group, &ShardSet::from_iter([*shard])).await?;
+                skip_targets::by_id(&self.data, group, *shard, *id).await?
             }
             Scope::Selected { selection, only } => {
-                let targets =
-                    skip_targets::by_selection(&self.data, &group, selection, only.as_ref()).await?;
+                let targets = skip_targets::by_selection(&self.data, group, selection, only.as_ref()).await?;
                 // The messages may be with an owner that has to be refused.
                 if targets.found.is_empty() {
-                    self.data.check_owners(&group, &targets.unsupported).await?;
+                    self.data.check_owners(group, &targets.unsupported).await?;
                 }
                 targets
             }
         };
-        Ok((group, targets))
+        Ok(targets)
     }
 
     /// Stores a request for each target, and returns those for which the lists had room.
