@@ -144,6 +144,7 @@ as mail rsc consume mail send --discard --count 1
 kill -9 "$second_coordinator"
 expect_new_grants
 rsc serve --config ~/rsc/rsc.toml --listen "127.0.0.1:$second_port" &
+second_coordinator=$!
 eventually 'status 200' get "$second_port/readyz"
 kill -9 "$(jobs -p %2)"
 expect_new_grants
@@ -199,3 +200,20 @@ eventually '^[1-9][0-9]*$' admin HLEN 'redis-stream:coord:{order-events:billing}
 expect '^0$' redis_as ~/rsc/mail.env XACK mail:0 send 1-1
 eventually 'status 200' get "$second_port/readyz"
 expect '^OK' redis_as ~/staging/app.env SELECT 1
+
+# The page on upgrades replaces each coordinator at its own address, while the other one serves.
+rsc serve --config ~/rsc/rsc.toml &
+first_coordinator=$!
+eventually 'status 200' get "$first_port/readyz"
+deadline=$((SECONDS + 60))
+# The page's loops wait with this.
+sleep() {
+  [ $SECONDS -lt $deadline ] || fail "the upgrade does not end"
+  command sleep 0.1
+}
+PID=$first_coordinator ADDRESS=127.0.0.1:$first_port step Replace operations/upgrading.md
+PID=$second_coordinator ADDRESS=127.0.0.1:$second_port step Replace operations/upgrading.md
+expect 'No such process' kill -0 "$first_coordinator"
+expect 'No such process' kill -0 "$second_coordinator"
+expect 'status 200' get "$first_port/readyz"
+expect 'status 200' get "$second_port/readyz"
