@@ -14,5 +14,6 @@ mod produce;
 mod redis_login;
 #[cfg(target_os = "linux")]
 mod slow_dns;
+mod trimmed;
 #[cfg(target_os = "linux")]
 mod will;

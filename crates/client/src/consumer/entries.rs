@@ -17,6 +17,8 @@ pub(crate) struct GroupInfo {
     pub(crate) last_delivered: EntryId,
     /// The number of undelivered messages, if Redis knows it.
     pub(crate) lag: Option<u64>,
+    /// The messages that the group has read, if Redis knows their number.
+    pub(crate) entries_read: Option<u64>,
     pub(crate) has_pending: bool,
 }
 
@@ -131,6 +133,9 @@ pub(crate) fn parse_group(reply: Value, group: &str) -> Result<Option<GroupInfo>
                 "name" => name = text(value)?,
                 "last-delivered-id" => found.last_delivered = entry_id(value)?,
                 "pending" => found.has_pending = integer(&value)? > 0,
+                "entries-read" => {
+                    found.entries_read = integer(&value).ok().and_then(|read| u64::try_from(read).ok())
+                }
                 "lag" => found.lag = integer(&value).ok().and_then(|lag| u64::try_from(lag).ok()),
                 _ => {}
             }

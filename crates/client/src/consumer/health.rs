@@ -8,7 +8,6 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use rsc_consumer_core::{Phase, SessionStatus};
 use rsc_protocol::keys::shard_key;
-use rsc_protocol::lag::ENTRIES_READ_LUA;
 use rsc_protocol::pluralize;
 use rsc_redis::{CommandError, RedisClientError};
 
@@ -277,8 +276,7 @@ async fn lag(context: &Context, shard: u32) -> Result<Option<u64>, RedisClientEr
     if group.lag == Some(0) {
         return Ok(group.lag);
     }
-    let mut check = ::redis::cmd("EVAL");
-    check.arg([ENTRIES_READ_LUA, "return keeps_entries_read and 1 or 0"].concat()).arg(1).arg(key);
+    let check = context.commands(shard).keeps_entries_read();
     let is_reliable = group.lag.is_some() && query(check).await? == ::redis::Value::Int(1);
     // The lag can keep counting messages that were trimmed unread.
     if is_reliable && group.has_pending {

@@ -45,6 +45,8 @@ pub struct StreamSample {
     pub max_deleted_id: Option<EntryId>,
     /// The samples with which [`GroupSample::skipped`] can be compared.
     pub counter_scope: CounterScope,
+    /// In a [`CounterScope::Replication`], for how many seconds the server has been counting, if that is known.
+    pub counted_seconds: Option<u64>,
     /// The requested groups that exist on the stream.
     pub groups: BTreeMap<String, GroupSample>,
     /// The work done in Redis: 1 per group, plus 1 per ten messages or 16 KiB counted.

@@ -62,6 +62,7 @@ impl RedisStore {
             entries_added: optional(next()?, number)?,
             max_deleted_id: optional(next()?, parse_id)?,
             counter_scope: optional(next()?, parse_scope)?.unwrap_or_default(),
+            counted_seconds: optional(next()?, number)?,
             groups: list(next()?)?.into_iter().map(parse_group).collect::<Result<_, _>>()?,
             cost: number(next()?)?,
         };

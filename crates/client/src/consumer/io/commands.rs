@@ -11,6 +11,7 @@ use rsc_protocol::envelope::{self, dead_letter};
 use rsc_protocol::key_list::page_field;
 use rsc_protocol::key_requests::KeyRequest;
 use rsc_protocol::keys::{dead_letter_key, fence_key, mailbox_key, shard_key};
+use rsc_protocol::lag::ENTRIES_READ_LUA;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::ordering::OWNER_FIELD_PREFIX;
 use rsc_protocol::pending::REPORT_FIELD;
@@ -64,6 +65,16 @@ impl Commands {
         let mut command = ::redis::cmd("XREADGROUP");
         command.arg("GROUP").arg(self.group.consumer_group()).arg(&self.consumer_name);
         command.arg("COUNT").arg(count).arg("STREAMS").arg(&self.shard).arg(after);
+        command
+    }
+
+    /// Builds a script that returns 1 if the group's counters survive a restart and a failover.
+    pub(crate) fn keeps_entries_read(&self) -> Cmd {
+        let mut command = ::redis::cmd("EVAL");
+        command
+            .arg([ENTRIES_READ_LUA, "return keeps_entries_read and 1 or 0"].concat())
+            .arg(1)
+            .arg(&self.shard);
         command
     }
 

@@ -6,6 +6,7 @@
 //! | `request_slots` | Limits the requests that are in flight on one server |
 //! | `windows` | Limits the bytes of messages that are on their way from one server |
 //! | `requests`, `commands`, `scripts` | Turn a request into commands, and their results into its reply |
+//! | `first_read` | Finds messages that were trimmed before a session began |
 //! | `arrivals`, `watch_limits` | Wait for the messages of idle shards |
 //! | `connections` | Shares connections among the consumers of the process |
 //!
@@ -15,6 +16,7 @@
 pub(super) mod arrivals;
 mod commands;
 pub(super) mod connections;
+mod first_read;
 pub(super) mod request_slots;
 mod requests;
 mod scripts;

@@ -14,6 +14,7 @@ use rsc_redis::{CommandError, ConnectionRole, RedisClientError, ReplicaPolicy};
 use tokio::sync::Notify;
 
 use super::arrivals::Subscription;
+use super::first_read::FirstRead;
 use super::requests::{self, Connection, only_reply, to_request_error};
 use crate::consumer::context::Context;
 use crate::consumer::lease::ShardLease;
@@ -32,6 +33,8 @@ pub(crate) struct ShardIo {
     pub(crate) key_damage: Mutex<Option<RedisClientError>>,
     /// Whether Redis has lacked the shard or its group since the last successful read.
     is_missing: AtomicBool,
+    /// Whether a read of this session has succeeded.
+    has_read: AtomicBool,
     /// Notified after a request that can leave a consumer name behind.
     may_have_added_name: Notify,
     other_readers: OtherReaders,
@@ -88,6 +91,7 @@ impl ShardIo {
             lease: Arc::new(lease),
             key_damage: Mutex::default(),
             is_missing: AtomicBool::new(false),
+            has_read: AtomicBool::new(false),
             may_have_added_name: Notify::new(),
             read_size: MessageSize::default(),
             claimed_size: MessageSize::default(),
@@ -230,7 +234,17 @@ impl ShardIo {
     ) -> Result<Reply, CommandError> {
         let asked_at = self.context.clock.now();
         let commands = self.context.commands(self.lease.index);
-        let (reply, first_pending) = requests::read(connection, &commands, count, known_up_to).await?;
+        let (reply, first_pending) = if self.has_read.load(Ordering::Relaxed) {
+            requests::read(connection, &commands, count, known_up_to).await?
+        } else {
+            let first_read = FirstRead::new(connection, &commands);
+            let result = requests::read(&first_read, &commands, count, known_up_to).await?;
+            self.has_read.store(true, Ordering::Relaxed);
+            if let (Reply::Read { entries, .. }, _) = &result {
+                first_read.warn_of_gap(self.lease.index, entries.len()).await;
+            }
+            result
+        };
         // A negative time is from a clock that has gone back.
         if let Some(row) = first_pending
             && let Ok(idle) = u64::try_from(row.idle)

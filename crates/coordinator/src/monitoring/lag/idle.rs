@@ -357,6 +357,7 @@ mod tests {
             entries_added: Some(unread),
             max_deleted_id: None,
             counter_scope: rsc_store::CounterScope::Persistent,
+            counted_seconds: None,
             groups: [("g".to_owned(), GroupSample { unread, next_id, ..GroupSample::default() })].into(),
             cost: 1,
         };

@@ -307,6 +307,13 @@ fn removed_id(stream: &StreamSample, group: &GroupSample) -> EntryId {
     }
 }
 
+/// Returns whether the shard's server has run since `time` without a restart or a failover.
+fn has_counted_since(stream: &StreamSample, time: Timestamp) -> bool {
+    let elapsed_ms = stream.now.since(time).unsigned_abs();
+    // The uptime is a difference of whole seconds, so it can be one too high.
+    stream.counted_seconds.is_some_and(|seconds| seconds.saturating_sub(1).saturating_mul(1000) >= elapsed_ms)
+}
+
 /// Returns a lower bound of the undelivered messages that were trimmed since `previous`.
 fn count_trimmed(
     previous: Option<&ShardState>,
@@ -346,7 +353,12 @@ fn count_trimmed(
             false => is_new && !may_have_deletions,
         };
         // Deliveries that the server has lost count of look like a loss.
-        let is_reliable = has_counters && (!has_read || stream.counter_scope == CounterScope::Persistent);
+        // An adopted Redis consumer group is older than its metadata, and so are the first messages of its shard.
+        let has_only_new_messages = is_new && stream.first_id.is_some_and(is_in_lifetime);
+        let has_every_delivery = !has_read
+            || stream.counter_scope == CounterScope::Persistent
+            || (has_only_new_messages && has_counted_since(stream, created_at));
+        let is_reliable = has_counters && has_every_delivery;
         return match group.skipped {
             Some(skipped) if is_relevant && is_reliable && skipped <= ever_removed(stream) => skipped,
             _ => u64::from(has_new_gap),

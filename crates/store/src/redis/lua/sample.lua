@@ -2,8 +2,8 @@
 -- KEYS: 1 shard stream, 2 its fence
 -- ARGV: 1 the last ID that counts as unread, or '', then the groups to measure, or none for all
 -- Returns { 'stream', time, length, memory, has large messages, first ID, last generated ID, entries
--- added, max deleted ID, counter scope, rows, cost, deferred groups }. Each row is: { name, cursor,
--- unread, is lower bound, pending, next ID, oldest pending ID, is at start, passed, skipped, trimmed
+-- added, max deleted ID, counter scope, uptime, rows, cost, deferred groups }. Each row is: { name,
+-- cursor, unread, is lower bound, pending, next ID, oldest pending ID, is at start, passed, skipped, trimmed
 -- pending, reported unread }
 
 -- The search for the oldest pending message skips at most this many runs of dangling entries.
@@ -64,12 +64,19 @@ end
 
 -- Returns 'persistent' if the server keeps `entries-read`, or else its replication ID, which every
 -- restart and failover changes. Returns false without counters, or if the optional INFO is denied.
+-- The second result is the uptime in seconds of such a server, unless it has taken over from another.
 local function counter_scope()
   if keeps_entries_read then
-    return 'persistent'
+    return 'persistent', false
   end
-  local info = added and redis.pcall('INFO', 'replication')
-  return type(info) == 'string' and string.match(info, 'master_replid:(%x+)') or false
+  local info = added and redis.pcall('INFO', 'replication', 'server')
+  if type(info) ~= 'string' then
+    return false, false
+  end
+  local is_first_master = string.find(info, 'role:master', 1, true)
+    and string.find(info, 'second_repl_offset:-1', 1, true)
+  return string.match(info, 'master_replid:(%x+)') or false,
+    is_first_master and tonumber(string.match(info, 'uptime_in_seconds:(%d+)') or '') or false
 end
 
 -- Redis 6.2 does not track deletions, but those of retention are in the fence.
@@ -91,6 +98,7 @@ for _, group in ipairs(all_groups) do
     end
   end
 end
+local scope, uptime = counter_scope()
 return with_cache({ 'stream', time_ms(), length, shard_memory(), has_large_messages and 1 or 0,
   first_id or false, stream['last-generated-id'] or false, added or false,
-  max_deleted_id(), counter_scope(), rows, math.floor(cost), deferred })
+  max_deleted_id(), scope, uptime, rows, math.floor(cost), deferred })

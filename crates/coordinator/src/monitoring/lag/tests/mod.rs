@@ -148,6 +148,7 @@ fn sample_at<const N: usize>(
             entries_added: None,
             max_deleted_id: None,
             counter_scope: CounterScope::Persistent,
+            counted_seconds: None,
             groups: [("g".to_owned(), group)].into(),
             cost: 1,
         })
@@ -290,6 +291,7 @@ fn new_group_has_not_lost_what_retention_trimmed_behind_another() {
             entries_added: Some(1_000),
             max_deleted_id: Some(EntryId::MIN),
             counter_scope: CounterScope::Persistent,
+            counted_seconds: None,
             groups: [("new".to_owned(), new), ("other".to_owned(), other)].into(),
             cost: 1,
         });
@@ -299,6 +301,32 @@ fn new_group_has_not_lost_what_retention_trimmed_behind_another() {
     };
     assert!(!is_trimmed(at(999, &[])));
     assert!(is_trimmed(at(0, &[])), "retention trims nothing that no group has read");
+}
+
+#[test]
+fn first_sample_trusts_the_counters_of_a_server_that_is_older_than_the_group() {
+    let lost = |counted_seconds: Option<u64>| {
+        let group = GroupSample { skipped: Some(800), ..at(1_000, &[]) };
+        let sample = ShardSample::Stream(StreamSample {
+            now: Timestamp::from_millis(9_000),
+            length: 200,
+            memory_bytes: None,
+            has_large_messages: false,
+            first_id: Some(id(801)),
+            last_generated_id: Some(id(1_000)),
+            entries_added: Some(1_000),
+            max_deleted_id: Some(EntryId::MIN),
+            counter_scope: CounterScope::Replication(1),
+            counted_seconds,
+            groups: [("g".to_owned(), group)].into(),
+            cost: 1,
+        });
+        let state = ShardState::next(None, &sample, "g", Timestamp::from_millis(500), Instant::now());
+        state.trimmed.map(|trimmed| trimmed.unread)
+    };
+    assert_eq!(lost(Some(60)), Some(800));
+    assert_eq!(lost(Some(5)), None, "it has restarted");
+    assert_eq!(lost(None), None, "it has been a replica");
 }
 
 #[test]
