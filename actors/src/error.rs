@@ -244,6 +244,14 @@ impl CoordinatorError {
                 Self::new(ErrorCode::RedisOutOfMemory, "Redis is full")
                     .with_hint("free memory, for example with retention, or raise maxmemory")
             }
+            StoreError::Rejected(reply) if error.is_slot_moving() => {
+                let slot = reply.moving_slot().map_or("a slot".to_owned(), |slot| format!("slot {slot}"));
+                unavailable(&format!(
+                    "{slot} of the Redis cluster is being moved between nodes ({})",
+                    reply.code
+                ))
+                .with_hint("if no reshard is running, finish the move with `redis-cli --cluster fix`")
+            }
             StoreError::Rejected(reply) => {
                 unavailable(&format!("Redis rejected the command with {}", reply.code))
                     .with_hint("see the coordinator's health report or log")

@@ -13,6 +13,7 @@ use crate::connection::dial::{Dialer, ServerKind};
 use crate::connection::pool::Node;
 use crate::connection::reconnect::{Connection, Target};
 use crate::connection::runtime::IoRuntime;
+use crate::connection::socket::Contact;
 use crate::error::{InvalidValue, Setting, SettingsError};
 use crate::topology::cluster::Cluster;
 use crate::topology::sentinel::Sentinels;
@@ -75,7 +76,7 @@ impl Deployment {
                 names: settings.names,
                 check_after_idle,
                 last_failure: parking_lot::Mutex::default(),
-                has_connected: AtomicBool::default(),
+                contact: Contact::default(),
                 expected_claim: parking_lot::Mutex::default(),
                 probe_cache: parking_lot::Mutex::default(),
             })

@@ -4,7 +4,7 @@
 //! The client routes by key and reconnects automatically. It never resends a command that may have
 //! run, and classifies every failure as a [`CommandError`].
 //!
-//! Each module imports only from those before it: `dns`, `error`, `values`, `config`, `connection`,
+//! Each module imports only from those before it: `dns`, `slot`, `error`, `values`, `config`, `connection`,
 //! `topology`, `client`, `deployment`.
 
 mod client;
@@ -13,6 +13,7 @@ mod connection;
 mod deployment;
 pub mod dns;
 mod error;
+mod slot;
 mod topology;
 mod values;
 
@@ -32,8 +33,8 @@ pub use connection::witness::Testimony;
 pub use deployment::Deployment;
 pub use error::{
     Cause, CommandError, ErrorDetail, Hint, InvalidValue, KeyHint, NameStyle, PasswordFileError,
-    RedisClientError, ReplicationError, ServerError, Setting, SettingNames, SettingsError, TlsError,
-    UrlError, WrongTypeError,
+    RedisClientError, ReplicationError, ReplyClass, ServerError, Setting, SettingNames, SettingsError,
+    TlsError, UrlError, WrongTypeError,
 };
 pub use topology::cluster::Cluster;
 pub use topology::sentinel::Sentinels;

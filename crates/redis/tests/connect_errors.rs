@@ -5,7 +5,7 @@ use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
 
-use rsc_redis::{ConnectionSettings, Deployment, RedisClientError, SettingNames};
+use rsc_redis::{ConnectionSettings, Deployment, RedisClientError, RedisMode, ServerError, SettingNames};
 use tokio::time::Instant;
 
 /// Starts a server that runs `handler` for each connection.
@@ -189,4 +189,61 @@ async fn caches_probe_result() {
     }
     let accepted = accepted.load(std::sync::atomic::Ordering::SeqCst);
     assert_eq!(accepted, 4, "three attempts and one probe");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn suggests_tls_only_for_a_port_that_has_never_answered() {
+    let silent_after = |first_reply: &'static [u8]| {
+        listen(move |mut client| {
+            let _ = client.write_all(first_reply);
+            let _ = client.read_to_end(&mut Vec::new());
+        })
+    };
+    for (address, mode, suggests_tls) in [
+        (silent_after(b""), RedisMode::Standalone, true),
+        (silent_after(b""), RedisMode::Cluster, true),
+        (silent_after(b""), RedisMode::Sentinel { master: "m".to_owned() }, true),
+        (silent_after(b"+OK\r\n"), RedisMode::Standalone, false),
+    ] {
+        let settings = ConnectionSettings { mode, ..ConnectionSettings::new(format!("redis://{address}")) };
+        let deployment =
+            Deployment::new(&ConnectionSettings { connect_timeout: Duration::from_millis(600), ..settings });
+        let soon = Instant::now() + Duration::from_millis(500);
+        let error = deployment.unwrap().client.connect(soon).await.unwrap_err();
+        assert!(matches!(error, RedisClientError::Unavailable(_)), "{error:?}");
+        assert_eq!(error.to_string().contains("rediss://"), suggests_tls, "{error}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn handshake_tells_a_passing_state_from_a_wrong_setting() {
+    const BUSY: &str = "-BUSY Redis is busy running a script.\r\n";
+    for (login, database, reply, hint) in [
+        ("", 1, BUSY, None),
+        ("", 1, "-LOADING Redis is loading the dataset in memory\r\n", None),
+        (":secret@", 0, BUSY, None),
+        ("", 1, "-ERR DB index is out of range\r\n", Some("check")),
+        ("", 1, "-NOPERM No permissions to access database\r\n", Some("allow the user to SELECT")),
+        ("", 1, "-NOAUTH Authentication required.\r\n", Some("redis.password")),
+        (":secret@", 0, "-ERR unknown command 'AUTH', with args 'secret'\r\n", Some("redis.password")),
+    ] {
+        // Answers every command alike.
+        let address = listen(move |mut client| {
+            while let Some(first) = read_line(&mut client).first() {
+                if *first == b'*' {
+                    let _ = client.write_all(reply.as_bytes());
+                }
+            }
+        });
+        let mut settings = ConnectionSettings::new(format!("redis://{login}{address}/{database}"));
+        settings.names = SettingNames::CONFIG_KEYS;
+        let deployment = Deployment::new(&settings).unwrap();
+        let error = deployment.client.connect(Instant::now() + Duration::from_secs(10)).await.unwrap_err();
+        let text = error.to_string();
+        let is_expected = match hint {
+            Some(hint) => matches!(error, RedisClientError::Misconfigured(_)) && text.contains(hint),
+            None => error.server_error().is_some_and(ServerError::is_transient),
+        };
+        assert!(is_expected && !text.contains("secret"), "{reply}: {error:?}");
+    }
 }

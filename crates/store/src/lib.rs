@@ -50,7 +50,7 @@ pub use redis::{
     unconfirmed,
 };
 pub use rsc_redis::{
-    ConnectionSettings, ErrorDetail, RedisMode, ServerError, SettingsError, TlsSettings,
+    ConnectionSettings, ErrorDetail, RedisMode, ReplyClass, ServerError, SettingsError, TlsSettings,
     use_thread_local_connections,
 };
 

@@ -177,6 +177,31 @@ async fn reports_deleted_shard_and_key_of_wrong_type() {
 }
 
 #[tokio::test]
+async fn retries_until_a_snapshot_succeeds() {
+    let fixture = Fixture::new(RedisServer::start_with(&["--save", "3600 1"]), "1h").await;
+    let producer = fixture.builder().publish_timeout(DEADLINE).start().await.unwrap();
+    publish(&producer).await.unwrap();
+    // Redis cannot rename its snapshot to the name of a directory.
+    let directory: Vec<String> = fixture.redis.command(&["CONFIG", "GET", "dir"]).await;
+    let obstacle = std::path::Path::new(&directory[1]).join("dump.rdb");
+    std::fs::create_dir(&obstacle).unwrap();
+    let info_has = async |section: &str, text: &str| {
+        fixture.redis.command::<String>(&["INFO", section]).await.contains(text)
+    };
+    fixture.redis.exec(&["BGSAVE"]);
+    wait_until("the snapshot has failed", async || info_has("persistence", "bgsave_status:err").await).await;
+
+    let waiting = tokio::spawn(async move { publish(&producer).await });
+    wait_until("Redis has refused the message", async || info_has("errorstats", "errorstat_MISCONF").await)
+        .await;
+    std::fs::remove_dir(&obstacle).unwrap();
+    fixture.redis.exec(&["SAVE"]);
+
+    waiting.await.unwrap().unwrap();
+    assert_eq!(fixture.length().await, 2);
+}
+
+#[tokio::test]
 async fn retries_while_redis_is_read_only() {
     let fixture = Fixture::new(RedisServer::start(), "1h").await;
     let master = RedisServer::start();

@@ -16,14 +16,16 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use rsc_protocol::keys::shard_key;
-use rsc_redis::{CommandError, ConnectionRole, ErrorDetail, RedisClientError, ReplicaWait, ReplicationError};
+use rsc_redis::{
+    CommandError, ConnectionRole, ErrorDetail, RedisClientError, ReplicaWait, ReplicationError, ReplyClass,
+};
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
 use super::batch::{Reply, Stop};
 use super::error::PublishError;
 use super::shared::{Input, Shared};
-use crate::transport::redis::{Redis, is_transient_code};
+use crate::transport::redis::Redis;
 
 /// Each probe may reconnect, so the interval grows with the outage. It is this part of its duration.
 const PROBE_INTERVAL_DIVISOR: u32 = 30;
@@ -185,7 +187,7 @@ impl<'a> CircuitBreakers<'a> {
             Err(CommandError::NotSent(error) | CommandError::Unknown(error)) => return Err(error),
             // `TRYAGAIN` concerns only one slot.
             Err(CommandError::Rejected(error))
-                if is_transient_code(&error.code) && error.code != "TRYAGAIN" =>
+                if error.is_transient() && error.class() != ReplyClass::SlotMoving =>
             {
                 return Err(error.into_error());
             }

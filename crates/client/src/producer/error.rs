@@ -4,7 +4,6 @@ use rsc_redis::{RedisClientError, ServerError};
 use thiserror::Error;
 
 use crate::error::RequestError;
-use crate::transport::redis::is_transient_code;
 
 /// An error publishing a message.
 ///
@@ -147,7 +146,7 @@ impl PublishError {
             | PublishError::OutOfMemory { .. }
             | PublishError::Unavailable { .. }
             | PublishError::Indeterminate { .. } => true,
-            PublishError::Rejected { cause, .. } => is_transient_code(&cause.code),
+            PublishError::Rejected { cause, .. } => cause.is_transient(),
             PublishError::EarlierFailed { cause } => cause.is_retryable(),
             PublishError::Misconfigured { .. }
             | PublishError::RoutingRejected { .. }

@@ -150,7 +150,7 @@ pub(crate) fn immediate_wait() -> Cmd {
 pub(crate) async fn check_wait(redis: &Redis, key: &str) -> Result<Option<Missing>, CommandError> {
     match redis.command(key, &immediate_wait()).await {
         Err(CommandError::Rejected(error)) if error.rules_out_wait() => {
-            let is_unknown = error.code != "NOPERM";
+            let is_unknown = !error.is_permission_denied();
             Ok(Some(Missing { name: "wait", is_unknown, keys: key.to_owned() }))
         }
         reply => reply.map(|_| None),

@@ -258,19 +258,3 @@ impl Redis {
 
 /// The number of candidate keys tried to find one on each master.
 const MAX_PROBES: u32 = 1_000;
-
-/// Returns whether a Redis error code indicates a condition that clears on its own.
-pub(crate) fn is_transient_code(code: &str) -> bool {
-    matches!(
-        code,
-        "LOADING"
-            | "READONLY"
-            | "MASTERDOWN"
-            | "CLUSTERDOWN"
-            | "TRYAGAIN"
-            | "NOREPLICAS"
-            | "BUSY"
-            | "MOVED"
-            | "ASK"
-    )
-}

@@ -27,7 +27,7 @@ pub type StreamFilter<'a> = &'a (dyn Fn(&str) -> bool + Sync);
 pub(super) enum EntryState {
     /// The metadata, and an error if the mutex key has the wrong type.
     Group(Box<Group>, Option<CoordinatorError>),
-    /// The metadata is corrupt, or both it and the index entry are lost.
+    /// The metadata is corrupt or in a slot that is being moved, or both it and the index entry are lost.
     Damaged(GroupKey, CoordinatorError),
     /// An index entry without metadata, and the groups that may have lost it.
     Missing(String, Vec<GroupKey>),
@@ -115,7 +115,20 @@ async fn read(catalog: &Catalog, entry: &Entry) -> Result<EntryState, StoreError
     if entry.key.is_none() && !entry.candidates.iter().any(existed) {
         return Ok(EntryState::Absent);
     }
-    let mut lost = match resolve(&catalog.storage, entry.candidates.clone()).await? {
+    let resolved = match resolve(&catalog.storage, entry.candidates.clone()).await {
+        Ok(resolved) => resolved,
+        Err(error) => {
+            // An interrupted reshard stops only the groups of one slot, so the others are still listed.
+            let group = entry.candidates.iter().find(|group| existed(group)).or(entry.candidates.first());
+            return match group {
+                Some(group) if error.is_slot_moving() => {
+                    Ok(EntryState::Damaged(group.clone(), CoordinatorError::store(&error)))
+                }
+                _ => Err(error),
+            };
+        }
+    };
+    let mut lost = match resolved {
         IndexEntry::Group { group, loaded, invalid_mutex } => {
             let blocked = invalid_mutex.map(|found| CoordinatorError::invalid_mutex(&group, &found));
             return Ok(EntryState::Group(Box::new(loaded.group), blocked));

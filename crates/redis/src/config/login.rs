@@ -42,7 +42,8 @@ impl Login {
     /// Returns the settings for redis-rs, with the current content of the password file.
     pub(crate) fn current(&self) -> Result<RedisConnectionInfo, PasswordFileError> {
         // Skip `CLIENT SETINFO` (Redis 7.2), which would need another ACL permission.
-        let mut info = RedisConnectionInfo::default().set_skip_set_lib_name().set_db(self.database);
+        // The dialer selects the database, because redis-rs drops the code of an error reply to `SELECT`.
+        let mut info = RedisConnectionInfo::default().set_skip_set_lib_name();
         if let Some(username) = &self.username {
             info = info.set_username(username);
         }

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -22,9 +22,11 @@ use crate::config::tls::Tls;
 use crate::connection::claim::Claim;
 use crate::connection::probe;
 use crate::connection::probe::{CachedProbe, ProbeResult};
-use crate::connection::socket::{self, FirstLine, LastRead, Monitored};
+use crate::connection::socket::{self, Contact, FirstLine, LastRead, Monitored, Stage};
 use crate::dns;
-use crate::error::{Cause, ErrorDetail, Hint, RedisClientError, ServerError, Setting, SettingNames};
+use crate::error::{
+    Cause, ErrorDetail, Hint, RedisClientError, ReplyClass, ServerError, Setting, SettingNames,
+};
 use crate::values::text;
 
 /// Send queue capacity. The redis-rs default of 50 is too small when many groups share a
@@ -71,8 +73,8 @@ pub struct Dialer {
     pub(crate) check_after_idle: Duration,
     /// When one of the connections last broke or timed out. The others may have the same fault.
     pub(crate) last_failure: Mutex<Option<Instant>>,
-    /// Whether a connection has ever been opened.
-    pub(crate) has_connected: AtomicBool,
+    /// How far the attempts to connect have ever come.
+    pub(crate) contact: Contact,
     /// See [`RedisClient::expect_claim`](crate::RedisClient::expect_claim).
     pub(crate) expected_claim: Mutex<Option<Claim>>,
     /// Recent probe results. A successful connection clears the entry for its address.
@@ -119,11 +121,11 @@ impl Dialer {
     ) -> Result<Established, RedisClientError> {
         match self.open_or_diagnose(endpoint, resolved).await {
             Ok(established) => {
-                self.has_connected.store(true, Ordering::Relaxed);
+                self.contact.reach(Stage::Established);
                 Ok(established)
             }
             Err(RedisClientError::Misconfigured(detail))
-                if detail.cause.is_tls_failure() && self.has_connected.load(Ordering::Relaxed) =>
+                if detail.cause.is_tls_failure() && self.contact.stage() == Stage::Established =>
             {
                 Err(RedisClientError::Unavailable(detail))
             }
@@ -138,9 +140,15 @@ impl Dialer {
     ) -> Result<Established, RedisClientError> {
         let first_line = FirstLine::default();
         let opened = self.open(endpoint, resolved, &first_line).await;
-        // redis-rs takes the refusal of a full server for the reply to `AUTH`, and reports a wrong password.
+        // redis-rs reports every error reply to `AUTH` as a wrong password, even the refusal of a full server.
+        let is_login_failure = matches!(
+            &opened,
+            Err(RedisClientError::Misconfigured(detail)) if matches!(detail.cause, Cause::Login(None))
+        );
+        let is_cause =
+            |refusal: &ServerError| refusal.is_max_clients() || (is_login_failure && refusal.is_transient());
         let refusal = first_line.error().map(|message| ServerError::parse(message.to_owned(), self.names));
-        if let Some(refusal) = refusal.filter(ServerError::is_max_clients) {
+        if let Some(refusal) = refusal.filter(is_cause) {
             return Err(refusal.with_server(endpoint).into_error());
         }
         let Endpoint::Tcp(address) = endpoint else { return opened };
@@ -181,7 +189,7 @@ impl Dialer {
         Err(match result {
             ProbeResult::Inconclusive => return Ok(()),
             ProbeResult::Rejected(message) => match ServerError::parse(message, self.names) {
-                error if error.is_max_clients() => error.with_server(endpoint).into_error(),
+                error if error.is_transient() => error.with_server(endpoint).into_error(),
                 error => ErrorDetail::at(endpoint, Cause::Reply(error)).misconfigured(),
             },
             ProbeResult::RequiresTls => {
@@ -259,10 +267,16 @@ impl Dialer {
         self.within_timeout(endpoint, step).await?.map_err(|error| self.connect_error(error.into(), endpoint))
     }
 
-    /// A TLS handshake with a plaintext server also ends in a timeout.
     pub(crate) fn timed_out(&self, server: impl std::fmt::Display, cause: Cause) -> RedisClientError {
-        let hint = self.tls.is_some().then_some(Hint::SERVER_IS_SILENT);
-        ErrorDetail::at(server, cause).hint(hint, self.names).unavailable()
+        ErrorDetail::at(server, cause).hint(self.silence_hint(), self.names).unavailable()
+    }
+
+    /// Returns the advice for a timeout, whose cause can be that only one side uses TLS.
+    pub(crate) fn silence_hint(&self) -> Option<Hint> {
+        match self.tls {
+            Some(_) => Some(Hint::SERVER_IS_SILENT),
+            None => (self.contact.stage() == Stage::Accepted).then_some(Hint::PORT_MAY_REQUIRE_TLS),
+        }
     }
 
     /// Ignores error replies, because a script that is not loaded is sent on first use.
@@ -325,7 +339,9 @@ impl Dialer {
         endpoint: &Endpoint,
         resolved: &[SocketAddr],
     ) -> Result<TcpStream, RedisClientError> {
-        self.step(endpoint, socket::connect(resolved, self.connect_timeout)).await
+        let socket = self.step(endpoint, socket::connect(resolved, self.connect_timeout)).await?;
+        self.contact.reach(Stage::Accepted);
+        Ok(socket)
     }
 
     async fn log_in<S>(
@@ -347,15 +363,15 @@ impl Dialer {
             .set_response_timeout(None)
             .set_connection_timeout(None)
             .set_pipeline_buffer_size(MAX_QUEUED_REQUESTS);
-        let (socket, last_read) = Monitored::new(socket, first_line.clone());
+        let (socket, last_read) = Monitored::new(socket, first_line.clone(), self.contact.clone());
         let (connection, driver) =
             self.step(endpoint, MultiplexedConnection::new_with_config(&login, socket, config)).await?;
         Ok(Established { connection, driver: Driver(tokio::spawn(driver)), last_read })
     }
 
-    /// Names the connection and checks the server's mode.
+    /// Selects the database, names the connection and checks the server's mode.
     ///
-    /// Most error replies (`LOADING`, `NOPERM`) are ignored here. The first command that is
+    /// Except for `SELECT`, most error replies (`LOADING`, `NOPERM`) are ignored here. The first command that is
     /// affected reports them with more context.
     async fn initialize(
         &self,
@@ -363,16 +379,23 @@ impl Dialer {
         endpoint: &Endpoint,
     ) -> Result<(), RedisClientError> {
         let mut pipeline = redis::pipe();
+        let needs_select = self.login.database != 0;
+        if needs_select {
+            pipeline.cmd("SELECT").arg(self.login.database);
+        }
         pipeline.cmd("CLIENT").arg("SETNAME").arg(&self.client_name);
         pipeline.cmd("INFO").arg("server");
         if self.kind == ServerKind::Master {
             pipeline.cmd("ROLE");
         }
-        let replies: Vec<RedisResult<Value>> = pipeline
+        let mut replies: Vec<RedisResult<Value>> = pipeline
             .ignore_errors()
             .query_async(connection)
             .await
             .map_err(|error| self.connect_error(error, endpoint))?;
+        if needs_select && !replies.is_empty() {
+            replies.remove(0).map_err(|error| self.select_error(&error, endpoint))?;
+        }
         // Protocols such as POP3 greet with `+OK` and reply `-ERR` to everything else. So does a
         // Redis with these commands disabled, but it quotes the command's name.
         let is_generic_error = |reply: &RedisResult<Value>| {
@@ -392,7 +415,7 @@ impl Dialer {
         }
         let mut mode = match replies.next() {
             Some(Ok(info)) => parse_mode(&text(info).unwrap_or_default()),
-            Some(Err(error)) if error.code() == Some("NOAUTH") => {
+            Some(Err(error)) if self.reply_class(&error) == Some(ReplyClass::LoggedOut) => {
                 return Err(self.connect_error(error, endpoint));
             }
             Some(Err(_)) | None => None,
@@ -425,7 +448,9 @@ impl Dialer {
         let reply = match claim.command().query_async::<Value>(connection).await {
             Ok(reply) => reply,
             // The claim is unknown until the server has loaded its data, or has finished a script.
-            Err(error) if matches!(error.code(), Some("LOADING" | "BUSY")) => {
+            Err(error)
+                if matches!(self.reply_class(&error), Some(ReplyClass::Loading | ReplyClass::Busy)) =>
+            {
                 return Err(self.connect_error(error, endpoint));
             }
             // For example, another cluster node has the key.
@@ -449,7 +474,7 @@ impl Dialer {
                 let fields = reply.into_map_iter().into_iter().flatten();
                 Ok(fields.filter_map(|(name, value)| Some((text(name).ok()?, text(value).ok()?))).collect())
             }
-            Err(error) if ServerError::is_reply(&error) && error.code() != Some("NOAUTH") => {
+            Err(error) if self.reply_class(&error).is_some_and(|class| class != ReplyClass::LoggedOut) => {
                 Ok(HashMap::new())
             }
             Err(error) => Err(self.connect_error(error, endpoint)),
@@ -474,13 +499,27 @@ impl Dialer {
         Err(self.misconfigured(endpoint, Cause::WrongMode { found }, hint))
     }
 
+    fn reply_class(&self, error: &RedisError) -> Option<ReplyClass> {
+        ServerError::is_reply(error).then(|| ServerError::from_redis(error, self.names).class())
+    }
+
+    /// Classifies the error reply to `SELECT`.
+    fn select_error(&self, error: &RedisError, endpoint: &Endpoint) -> RedisClientError {
+        let reply = ServerError::from_redis(error, self.names);
+        let hint = match reply.class() {
+            class if class.is_transient() => return reply.with_server(endpoint).into_error(),
+            ReplyClass::LoggedOut => return self.login_error(endpoint, Some(reply)),
+            ReplyClass::Denied => Hint::Text("check the database number, or allow the user to SELECT it"),
+            _ => Hint::Check(&[Setting::Database]),
+        };
+        self.misconfigured(endpoint, Cause::Login(Some(reply)), hint)
+    }
+
     /// Classifies a failed connection attempt.
     fn connect_error(&self, error: RedisError, endpoint: &Endpoint) -> RedisClientError {
         if ServerError::is_reply(&error) {
             let reply = ServerError::from_redis(&error, self.names);
-            let is_transient =
-                matches!(reply.code.as_str(), "LOADING" | "BUSY" | "MASTERDOWN" | "TRYAGAIN" | "CLUSTERDOWN");
-            if is_transient || reply.is_max_clients() {
+            if reply.is_transient() {
                 return reply.with_server(endpoint).into_error();
             }
             return self.login_error(endpoint, Some(reply));
@@ -507,15 +546,9 @@ impl Dialer {
     }
 
     fn login_error(&self, endpoint: &Endpoint, reply: Option<ServerError>) -> RedisClientError {
-        let hint = match &reply {
+        let hint = match self.login.password {
             _ if self.kind == ServerKind::Sentinel => Hint::SentinelCredentials,
-            Some(reply) if reply.message.contains("DB index") => Hint::Check(&[Setting::Database]),
-            Some(reply) if reply.message.contains("'select'") => {
-                Hint::Text("check the database number, or allow the user to SELECT it")
-            }
-            _ if matches!(self.login.password, Some(Password::File(_))) => {
-                Hint::Check(&[Setting::Username, Setting::PasswordFile])
-            }
+            Some(Password::File(_)) => Hint::Check(&[Setting::Username, Setting::PasswordFile]),
             _ => Hint::CREDENTIALS,
         };
         self.misconfigured(endpoint, Cause::Login(reply), hint)

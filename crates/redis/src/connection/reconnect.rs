@@ -30,7 +30,9 @@ use super::socket::LastRead;
 use super::witness::Testimony;
 use crate::config::address::{Address, Endpoint};
 use crate::dns;
-use crate::error::{Cause, CommandError, ErrorDetail, Hint, RedisClientError, ServerError, SettingNames};
+use crate::error::{
+    Cause, CommandError, ErrorDetail, Hint, RedisClientError, ReplyClass, ServerError, SettingNames,
+};
 
 /// Commands with less time left are not sent: their timeout would close a shared connection.
 const MIN_SEND_BUDGET: Duration = Duration::from_millis(2);
@@ -364,7 +366,7 @@ impl Connection {
     fn server_error(&self, active: &Active, error: &RedisError) -> ServerError {
         let error = ServerError::from_redis(error, self.names());
         // Reconnecting may reach the new master, or log in with a renewed password.
-        if error.is_read_only() || error.is_logged_out() {
+        if matches!(error.class(), ReplyClass::Replica | ReplyClass::LoggedOut) {
             self.disconnect(active);
         }
         error

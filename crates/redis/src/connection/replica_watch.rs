@@ -14,7 +14,7 @@ use super::in_sync::{Expected, InSyncReplicas};
 use super::master_info::MasterInfo;
 use super::reconnect::{Connection, Reply};
 use super::witness::Witness;
-use crate::error::ServerError;
+use crate::error::{ReplyClass, ServerError};
 use crate::values::text;
 
 /// How often a coordinator asks a master without replicas whether it has got one.
@@ -298,5 +298,5 @@ impl ReplicaWatch {
 
 /// Returns whether a long script has kept the server from answering.
 fn is_busy(reply: &Reply) -> bool {
-    reply.as_ref().is_err_and(|error| error.code == "BUSY")
+    reply.as_ref().is_err_and(|error| error.class() == ReplyClass::Busy)
 }

@@ -68,6 +68,34 @@ impl LastRead {
     }
 }
 
+/// How far an attempt to connect has come.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Stage {
+    #[default]
+    Unreached,
+    /// The port has accepted the TCP connection.
+    Accepted,
+    /// The server has sent data.
+    Answered,
+    /// The connection was ready for commands.
+    Established,
+}
+
+/// The furthest stage that any attempt of a dialer has reached. Clones share it.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Contact(Arc<Mutex<Stage>>);
+
+impl Contact {
+    pub(crate) fn stage(&self) -> Stage {
+        *self.0.lock()
+    }
+
+    pub(crate) fn reach(&self, stage: Stage) {
+        let mut furthest = self.0.lock();
+        *furthest = stage.max(*furthest);
+    }
+}
+
 /// The beginning of the first data that a socket received. Clones share it.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct FirstLine(Arc<OnceLock<String>>);
@@ -91,12 +119,14 @@ pub(crate) struct Monitored<S> {
     stream: S,
     last_read: LastRead,
     first_line: FirstLine,
+    /// Taken when the first data arrives.
+    contact: Option<Contact>,
 }
 
 impl<S> Monitored<S> {
-    pub(crate) fn new(stream: S, first_line: FirstLine) -> (Self, LastRead) {
+    pub(crate) fn new(stream: S, first_line: FirstLine, contact: Contact) -> (Self, LastRead) {
         let last_read = LastRead(Arc::new(Mutex::new(Instant::now())));
-        (Monitored { stream, last_read: last_read.clone(), first_line }, last_read)
+        (Monitored { stream, last_read: last_read.clone(), first_line, contact: Some(contact) }, last_read)
     }
 }
 
@@ -111,6 +141,9 @@ impl<S: AsyncRead + Unpin> AsyncRead for Monitored<S> {
         if buffer.filled().len() > filled {
             *self.last_read.0.lock() = Instant::now();
             self.first_line.record(&buffer.filled()[filled..]);
+            if let Some(contact) = self.contact.take() {
+                contact.reach(Stage::Answered);
+            }
         }
         polled
     }

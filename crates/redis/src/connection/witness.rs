@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use super::reconnect::{Connection, MasterResolver};
 use crate::config::address::Endpoint;
-use crate::error::RedisClientError;
+use crate::error::{RedisClientError, ReplyClass};
 use crate::values::text;
 
 /// A witness's answer about a master.
@@ -75,7 +75,7 @@ async fn ask_cluster_node(connection: &Arc<Connection>) -> Testimony {
     for reply in replies {
         match reply {
             Ok(value) => texts.extend(text(value)),
-            Err(error) if error.code == "BUSY" => return Testimony::Unheard,
+            Err(error) if error.class() == ReplyClass::Busy => return Testimony::Unheard,
             Err(_) => return Testimony::Unavailable,
         }
     }

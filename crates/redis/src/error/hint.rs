@@ -34,6 +34,9 @@ pub enum Hint {
 impl Hint {
     /// The user name or password is wrong or missing.
     pub const CREDENTIALS: Self = Self::Check(&[Setting::Username, Setting::Password]);
+    /// Some TLS ports, such as those of ElastiCache, neither answer plaintext nor close the connection.
+    pub const PORT_MAY_REQUIRE_TLS: Self =
+        Self::Text("the port accepts connections, but has never answered: if it requires TLS, use rediss://");
     pub(crate) const PORT_MAY_LACK_TLS: Self =
         Self::Text("check that the server accepts TLS on this port, or use redis://");
     /// A full server closes a connection before the TLS handshake, without a message.

@@ -3,6 +3,7 @@
 //! Errors are usually logged on one line, so `Display` includes the underlying error and any hints.
 //! The underlying error is a public field instead of `Error::source`, which would print it twice.
 
+mod class;
 mod hint;
 mod names;
 mod server;
@@ -15,6 +16,7 @@ use redis::RedisError;
 use rsc_protocol::instance::describe_shortfall;
 use thiserror::Error;
 
+pub use self::class::ReplyClass;
 pub use self::hint::Hint;
 pub use self::names::{NameStyle, Setting, SettingNames};
 pub use self::server::{KeyHint, ServerError, WrongTypeError};
@@ -69,6 +71,12 @@ impl RedisClientError {
     #[must_use]
     pub fn is_permission_denied(&self) -> bool {
         self.server_error().is_some_and(ServerError::is_permission_denied)
+    }
+
+    /// Returns whether the command's slot is being moved, which leaves the cluster's other slots usable.
+    #[must_use]
+    pub fn is_slot_moving(&self) -> bool {
+        self.server_error().is_some_and(|error| error.class() == ReplyClass::SlotMoving)
     }
 
     /// Returns whether the command is unsupported, renamed, disabled or denied by an ACL.

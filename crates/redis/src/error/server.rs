@@ -6,7 +6,8 @@ use std::sync::Arc;
 
 use redis::{ErrorKind, RedisError};
 
-use super::{Hint, RedisClientError, SettingNames};
+use super::{Hint, RedisClientError, ReplyClass, SettingNames};
+use crate::slot::key_slot;
 
 /// An error reply. `Display` adds the context and a hint to the server's message.
 #[derive(Clone, Debug)]
@@ -65,19 +66,34 @@ impl ServerError {
         RedisClientError::Rejected(self)
     }
 
-    /// Returns whether the user lacks an ACL permission. Inside scripts, Redis has no code for this.
+    /// Returns the cause of the error.
+    #[must_use]
+    pub fn class(&self) -> ReplyClass {
+        ReplyClass::of(&self.code, &self.message)
+    }
+
+    /// See [`ReplyClass::is_transient`].
+    #[must_use]
+    pub fn is_transient(&self) -> bool {
+        self.class().is_transient()
+    }
+
+    /// Returns the cluster slot whose move has caused the error, if the command's key is known.
+    #[must_use]
+    pub fn moving_slot(&self) -> Option<u16> {
+        self.key().filter(|_| self.class() == ReplyClass::SlotMoving).map(key_slot)
+    }
+
+    /// Returns whether the user lacks an ACL permission.
     #[must_use]
     pub fn is_permission_denied(&self) -> bool {
-        ["NOPERM", "can't run this command", "can't access at least one of the keys", "ACL failure in script"]
-            .iter()
-            .any(|text| self.message.contains(text))
+        self.class() == ReplyClass::Denied
     }
 
     /// Returns whether the command is unsupported, renamed or disabled.
     #[must_use]
     pub fn is_unknown_command(&self) -> bool {
-        let message = self.message.to_lowercase();
-        message.contains("unknown command") || message.contains("unknown redis command")
+        self.class() == ReplyClass::UnknownCommand
     }
 
     /// Returns whether the server has the command, but not its subcommand.
@@ -100,17 +116,10 @@ impl ServerError {
         quoted.split(['\'', '`']).nth(1).map(str::to_uppercase)
     }
 
-    /// Returns whether the server currently rejects writes from all users.
-    #[must_use]
-    pub fn blocks_all_writes(&self) -> bool {
-        ["READONLY", "MISCONF", "NOREPLICAS", "CLUSTERDOWN", "MASTERDOWN", "BUSY"]
-            .contains(&self.code.as_str())
-    }
-
     /// Returns whether the server has reached `maxmemory` and rejects commands that add data.
     #[must_use]
     pub fn is_out_of_memory(&self) -> bool {
-        self.code == "OOM"
+        self.class() == ReplyClass::OutOfMemory
     }
 
     /// Returns whether this reply to `WAIT` means that the command cannot be used here at all.
@@ -121,42 +130,42 @@ impl ServerError {
         self.is_command_unavailable() || (self.code == "ERR" && !self.message.contains("replica instances"))
     }
 
-    pub(crate) fn is_read_only(&self) -> bool {
-        self.code == "READONLY"
-    }
-
     /// Returns whether the connection is not logged in, for example because its token has expired.
     pub(crate) fn is_logged_out(&self) -> bool {
-        matches!(self.code.as_str(), "NOAUTH" | "WRONGPASS")
+        self.class() == ReplyClass::LoggedOut
     }
 
     /// Returns whether the server has refused the connection because it has reached `maxclients`.
     #[must_use]
     pub fn is_max_clients(&self) -> bool {
-        self.message.contains("max number of clients")
+        self.class() == ReplyClass::TooManyClients
     }
 
     /// Returns the suggested fix, if there is one.
     #[must_use]
     pub fn hint(&self) -> Option<Hint> {
-        Some(match self.code.as_str() {
-            _ if self.is_permission_denied() => Hint::GrantPermission,
-            _ if self.is_max_clients() => Hint::Text(
+        Some(match self.class() {
+            ReplyClass::Denied => Hint::GrantPermission,
+            ReplyClass::TooManyClients => Hint::Text(
                 "redis has reached maxclients, its limit on connections: raise it, or close other connections",
             ),
-            "NOAUTH" | "WRONGPASS" => Hint::CREDENTIALS,
-            "READONLY" => Hint::ConnectToMaster,
-            "MOVED" | "ASK" => Hint::Check(&[super::Setting::Mode]),
-            "OOM" => Hint::Text("redis has reached maxmemory: raise it or remove data"),
-            "NOREPLICAS" => Hint::Text("reconnect enough replicas to satisfy min-replicas-to-write"),
-            "LOADING" => Hint::Text("retry once redis has loaded its data"),
-            "MISCONF" => Hint::Text("redis cannot save to disk: check its log and disk"),
-            "CLUSTERDOWN" => Hint::Text(
+            ReplyClass::LoggedOut => Hint::CREDENTIALS,
+            ReplyClass::Replica => Hint::ConnectToMaster,
+            ReplyClass::Redirected => Hint::Check(&[super::Setting::Mode]),
+            ReplyClass::OutOfMemory => Hint::Text("redis has reached maxmemory: raise it or remove data"),
+            ReplyClass::TooFewReplicas => {
+                Hint::Text("reconnect enough replicas to satisfy min-replicas-to-write")
+            }
+            ReplyClass::Loading => Hint::Text("retry once redis has loaded its data"),
+            ReplyClass::CannotPersist => Hint::Text("redis cannot save to disk: check its log and disk"),
+            ReplyClass::ClusterDown => Hint::Text(
                 "slots of the cluster have no master, or the node is partitioned: see CLUSTER INFO",
             ),
-            "TRYAGAIN" => Hint::Text("the slot is being moved between nodes: retry afterwards"),
-            "BUSY" => Hint::Text("a script is blocking redis: see SCRIPT KILL"),
-            _ => return None,
+            ReplyClass::SlotMoving => Hint::Text(
+                "the slot is being moved between nodes: if no reshard is running, run redis-cli --cluster fix",
+            ),
+            ReplyClass::Busy => Hint::Text("a script is blocking redis: see SCRIPT KILL"),
+            ReplyClass::Unblocked | ReplyClass::UnknownCommand | ReplyClass::Other => return None,
         })
     }
 }
@@ -184,6 +193,9 @@ impl fmt::Display for ServerError {
         }
         if let Some(server) = &self.server {
             write!(formatter, " ({server})")?;
+        }
+        if let Some(slot) = self.moving_slot() {
+            write!(formatter, " (slot {slot})")?;
         }
         match (&self.diagnosis, self.hint()) {
             (Some(diagnosis), _) => write!(formatter, "; {diagnosis}"),
@@ -242,27 +254,6 @@ impl Error for WrongTypeError {}
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn classifies_errors_inside_and_outside_scripts() {
-        let denied = (true, false, false);
-        let unknown = (false, true, false);
-        let no_writes = (false, false, true);
-        for (message, expected) in [
-            ("NOPERM this user has no permissions to run the 'eval' command", denied),
-            ("ERR The user executing the script can't run this command or subcommand", denied),
-            ("ERR ACL failure in script: User anna has no permissions to run the 'set' command", denied),
-            ("ERR unknown command 'EVALSHA', with args beginning with: '00'", unknown),
-            ("ERR Unknown Redis command called from script script: 1f, on @user_script:8.", unknown),
-            ("NOREPLICAS Not enough good replicas to write.", no_writes),
-            ("-READONLY You can't write against a read only replica.", no_writes),
-        ] {
-            let error = ServerError::parse(message.to_owned(), SettingNames::CONFIG_KEYS);
-            let actual =
-                (error.is_permission_denied(), error.is_unknown_command(), error.blocks_all_writes());
-            assert_eq!(actual, expected, "{message}");
-        }
-    }
 
     #[test]
     fn names_unavailable_command() {

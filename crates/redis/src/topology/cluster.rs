@@ -19,13 +19,16 @@ use redis::Cmd;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::slots::{SlotMap, key_slot};
+use super::slots::SlotMap;
 use super::votes::Votes;
 use crate::config::address::{Address, Endpoint, NodeMappings};
 use crate::connection::dial::Dialer;
 use crate::connection::pool::{ConnectionRole, Node};
 use crate::connection::reconnect::{Deadlines, Reply, Target};
-use crate::error::{Cause, CommandError, ErrorDetail, Hint, RedisClientError, ServerError, Setting};
+use crate::error::{
+    Cause, CommandError, ErrorDetail, Hint, RedisClientError, ReplyClass, ServerError, Setting,
+};
+use crate::slot::key_slot;
 
 /// Maximum number of consecutive redirections for one command.
 const MAX_REDIRECTIONS: u32 = 16;
@@ -228,7 +231,7 @@ impl Cluster {
         let generation = self.table.read().generation;
         match timeout_at(deadline, self.refresh_slots(generation)).await {
             Ok(refreshed) => refreshed?,
-            Err(_) => return Err(unavailable(Cause::NoSlotMap)),
+            Err(_) => return Err(self.no_slot_map()),
         }
 
         let connected = join_all(self.masters().into_iter().map(|address| async move {
@@ -283,7 +286,7 @@ impl Cluster {
         }
         match timeout_at(deadline, self.refresh_slots(generation)).await {
             Ok(refreshed) => refreshed,
-            Err(_) => Err(unavailable(Cause::NoSlotMap)),
+            Err(_) => Err(self.no_slot_map()),
         }
     }
 
@@ -351,7 +354,7 @@ impl Cluster {
         match timeout_at(deadline, self.refresh_slots(generation)).await {
             Ok(refreshed) => refreshed.map_err(CommandError::NotSent)?,
             Err(_) => {
-                return Err(CommandError::NotSent(unavailable(Cause::NoSlotMap)));
+                return Err(CommandError::NotSent(self.no_slot_map()));
             }
         }
         let found = self.table.read().owner(slot);
@@ -394,8 +397,8 @@ impl Cluster {
                 return RetryAction::Done;
             }
         };
-        match server_error.code.as_str() {
-            "MOVED" | "ASK" => {
+        match server_error.class() {
+            ReplyClass::Redirected => {
                 let Some(to) = self.redirect_target(server_error, queried) else { return RetryAction::Done };
                 let asking = server_error.code == "ASK";
                 if !asking {
@@ -404,9 +407,9 @@ impl Cluster {
                 }
                 RetryAction::Redirect { to, asking }
             }
-            "TRYAGAIN" => RetryAction::Backoff,
+            ReplyClass::SlotMoving => RetryAction::Backoff,
             // A restarted former master replies `LOADING` instead of redirecting.
-            "CLUSTERDOWN" | "MASTERDOWN" | "READONLY" | "LOADING" => RetryAction::Refresh,
+            ReplyClass::ClusterDown | ReplyClass::Replica | ReplyClass::Loading => RetryAction::Refresh,
             _ => RetryAction::Done,
         }
     }
@@ -514,7 +517,11 @@ impl Cluster {
                 return Ok(slot_map);
             }
         }
-        Err(last_error.unwrap_or_else(|| unavailable(Cause::NoSlotMap)))
+        Err(last_error.unwrap_or_else(|| self.no_slot_map()))
+    }
+
+    fn no_slot_map(&self) -> RedisClientError {
+        ErrorDetail::new(Cause::NoSlotMap).hint(self.dialer.silence_hint(), self.dialer.names).unavailable()
     }
 
     async fn fetch_slot_map(&self, address: &Address) -> Result<SlotMap, RedisClientError> {
@@ -541,8 +548,8 @@ impl Cluster {
 
 fn is_redirection(server_error: &ServerError) -> bool {
     matches!(
-        server_error.code.as_str(),
-        "MOVED" | "ASK" | "TRYAGAIN" | "CLUSTERDOWN" | "MASTERDOWN" | "READONLY"
+        server_error.class(),
+        ReplyClass::Redirected | ReplyClass::SlotMoving | ReplyClass::ClusterDown | ReplyClass::Replica
     )
 }
 

@@ -8,12 +8,6 @@ use rsc_protocol::hash::CLUSTER_SLOTS;
 use crate::config::address::{Address, NodeMappings};
 use crate::values::text;
 
-/// Returns the cluster slot of `key`, honouring hash tags.
-pub(crate) fn key_slot(key: &str) -> u16 {
-    let tag = key.split_once('{').and_then(|(_, rest)| rest.split_once('}')).map(|(tag, _)| tag);
-    rsc_protocol::hash::redis_slot(tag.filter(|tag| !tag.is_empty()).unwrap_or(key))
-}
-
 /// An inclusive range of slots and the nodes that serve it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct SlotRange {
@@ -163,6 +157,7 @@ fn address(node: Value, from: &Address) -> Option<Address> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::slot::key_slot;
 
     fn node(host: Value, port: i64) -> Value {
         Value::Array(vec![host, Value::Int(port), Value::BulkString(b"id".to_vec())])

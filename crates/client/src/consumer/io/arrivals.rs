@@ -23,7 +23,6 @@ use tokio::time::{Instant, sleep, timeout};
 use super::watch_limits::WatchLimits;
 use crate::consumer::context::Context;
 use crate::consumer::entries;
-use crate::transport::redis::is_transient_code;
 
 /// `BLOCK 0` would block forever.
 const MIN_BLOCK: Duration = Duration::from_millis(1);
@@ -226,7 +225,7 @@ impl Watcher {
     async fn is_own_failure(&self, context: &Context, failure: &CommandError) -> bool {
         match failure {
             CommandError::Rejected(error) => {
-                let affects_readers = is_transient_code(&error.code) || error.code == "WRONGTYPE";
+                let affects_readers = error.is_transient() || error.code == "WRONGTYPE";
                 return !affects_readers && !error.is_permission_denied();
             }
             CommandError::NotSent(error) if error.server_error().is_some_and(ServerError::is_max_clients) => {

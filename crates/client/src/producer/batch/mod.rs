@@ -24,7 +24,7 @@ use super::receipt::Receipt;
 use super::shared::Shared;
 use crate::message_id;
 use crate::state::Batch;
-use crate::transport::redis::{Redis, is_transient_code};
+use crate::transport::redis::Redis;
 
 /// One batch with its messages.
 pub(super) struct Request<'a> {
@@ -393,7 +393,7 @@ impl Target {
             CommandError::Rejected(error) if error.is_out_of_memory() => {
                 Stop::Failed(PublishError::OutOfMemory { stream_key, cause: error.into() })
             }
-            CommandError::Rejected(error) if is_transient_code(&error.code) => {
+            CommandError::Rejected(error) if error.is_transient() => {
                 Stop::Retry(PublishError::Rejected { stream_key, cause: error.into() })
             }
             CommandError::Rejected(error) => {

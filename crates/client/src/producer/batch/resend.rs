@@ -6,7 +6,7 @@ use std::time::Duration;
 use ::redis::Cmd;
 use rsc_protocol::backoff::{Backoff, jitter};
 use rsc_protocol::ordering::PublishStatus;
-use rsc_redis::{CommandError, ErrorDetail, RedisClientError, ServerError};
+use rsc_redis::{CommandError, ErrorDetail, RedisClientError, ReplyClass, ServerError};
 use thiserror::Error;
 
 use super::{Ending, Limit, Request, Stop};
@@ -14,7 +14,6 @@ use crate::producer::command::RECEIPT_SCRIPT;
 use crate::producer::error::PublishError;
 use crate::producer::receipt::Receipt;
 use crate::state::MAX_BATCH_BYTES;
-use crate::transport::redis::is_transient_code;
 
 const RESEND_BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(100));
 
@@ -55,7 +54,7 @@ impl Request<'_> {
                 match self.run(&RECEIPT_SCRIPT, &receipt.create(), Limit::SendDeadline).await {
                     Ok(_) => receipt.written(started),
                     Err(CommandError::Rejected(error))
-                        if !is_transient_code(&error.code) && !error.is_command_unavailable() =>
+                        if !error.is_transient() && !error.is_command_unavailable() =>
                     {
                         return Err(ReceiptUnavailable::Rejected(error.into()));
                     }
@@ -74,7 +73,7 @@ impl Request<'_> {
                 }
                 Err(CommandError::Unknown(cause)) => return Ok(self.recover(receipt, &call, cause).await),
                 // A cluster answers `TRYAGAIN` while the keys of a slot are on two nodes.
-                Err(CommandError::Rejected(error)) if error.code == "TRYAGAIN" => {
+                Err(CommandError::Rejected(error)) if error.class() == ReplyClass::SlotMoving => {
                     return Err(ReceiptUnavailable::Rejected(error.into()));
                 }
                 Err(error) => return Ok(self.fail(error)),

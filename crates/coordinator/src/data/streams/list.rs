@@ -6,6 +6,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use rsc_actors::error::Result;
 use rsc_actors::storage::catalog::Catalog;
 use rsc_actors::storage::index::{IndexEntry, resolve};
+use rsc_group_core::Group;
 use rsc_protocol::GroupKey;
 use rsc_protocol::streams::{StreamList, StreamSummary};
 use rsc_store::{StoreError, StreamSettings};
@@ -60,9 +61,15 @@ async fn owner(catalog: &Catalog, candidates: Vec<GroupKey>) -> Result<Option<Gr
     if let [only] = known[..] {
         return Ok(Some(only.clone()));
     }
-    match resolve(&catalog.storage, candidates).await? {
-        IndexEntry::Group { group, .. } => Ok(Some(group)),
-        _ => Ok(None),
+    Ok(read_group(catalog, candidates).await?.map(|group| group.key))
+}
+
+/// Returns `None` if only this group cannot be read, so that the other streams are still listed.
+async fn read_group(catalog: &Catalog, candidates: Vec<GroupKey>) -> Result<Option<Group>, StoreError> {
+    match resolve(&catalog.storage, candidates).await {
+        Ok(IndexEntry::Group { loaded, .. }) => Ok(Some(loaded.group)),
+        Err(error) if !error.is_slot_moving() => Err(error),
+        Ok(_) | Err(_) => Ok(None),
     }
 }
 
@@ -75,14 +82,9 @@ async fn summarize(
     groups.sort();
     let mut shard_count = None;
     for group in &groups {
-        match resolve(&data.storage, vec![group.clone()]).await {
-            Ok(IndexEntry::Group { loaded, .. }) => {
-                shard_count = Some(loaded.group.shard_count);
-                break;
-            }
-            // A group that is denied must not keep the other streams from being listed.
-            Ok(_) | Err(StoreError::Rejected(_)) => {}
-            Err(error) => return Err(error),
+        if let Some(group) = read_group(&data.catalog, vec![group.clone()]).await? {
+            shard_count = Some(group.shard_count);
+            break;
         }
     }
     let settings_are_unreadable = settings.is_err();

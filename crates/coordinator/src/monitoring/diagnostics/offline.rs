@@ -19,7 +19,7 @@ use crate::monitoring::sample::ordering::Wait;
 use crate::monitoring::sample::{Readings, Sample, SampledGroup};
 use crate::stream::samples::sample_now;
 
-/// Samples a group's shards once, and returns its `SHARD_MISSING` and `STRANDED` problems.
+/// Samples a group's shards once, and returns its `SHARD_MISSING`, `STRANDED` and `TRIMMED` problems.
 ///
 /// # Errors
 /// Fails if a shard cannot be read.
@@ -49,8 +49,8 @@ pub async fn shard_problems(
     let settings = LagSettings { stall_timeout: Duration::ZERO, ..LagSettings::default() };
     let mut sample = Sample::next(None, key, group, readings, &settings);
     add_to_sample(&mut sample, None, key, &BTreeMap::new(), &settings);
-    sample
-        .problems
-        .retain(|problem| matches!(problem.kind, ProblemKind::ShardMissing | ProblemKind::Stranded));
+    sample.problems.retain(|problem| {
+        matches!(problem.kind, ProblemKind::ShardMissing | ProblemKind::Stranded | ProblemKind::Trimmed)
+    });
     Ok(sample.problems)
 }

@@ -10,7 +10,7 @@ use crate::connection::pool::ConnectionRole;
 use crate::connection::reconnect::{Deadlines, pad_replies};
 use crate::connection::replica_policy::{Placement, ReplicaPolicy, ReplicaWait};
 use crate::connection::replication::Replicated;
-use crate::error::ServerError;
+use crate::error::{ReplyClass, ServerError};
 
 struct ClusterNode<'a> {
     cluster: &'a Cluster,
@@ -111,5 +111,5 @@ impl Cluster {
 
 /// Returns whether the node rejected the command because it does not currently serve the slot.
 fn is_not_served(server_error: &ServerError) -> bool {
-    is_redirection(server_error) || server_error.code == "LOADING"
+    is_redirection(server_error) || server_error.class() == ReplyClass::Loading
 }

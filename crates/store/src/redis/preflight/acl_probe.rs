@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use redis::{Cmd, Value};
 use rsc_protocol::keys::{fence_key, mailbox_key, shard_key};
-use rsc_redis::{CommandError, ConnectionRole, ServerError, SettingNames, text, unexpected};
+use rsc_redis::{CommandError, ConnectionRole, ErrorDetail, ServerError, SettingNames, text, unexpected};
 use tokio::time::Instant;
 
 use crate::api::types::{MissingCommands, MissingPermissions, StoreError};
@@ -17,6 +17,10 @@ use crate::redis::scripts::SCRIPTS;
 
 /// Number of key names tried to find one in the slots of each master.
 const MAX_PROBE_KEYS: u32 = 1_000;
+
+#[derive(Debug, thiserror::Error)]
+#[error("the server is too old, because it does not know XADD NOMKSTREAM; use Redis 6.2 or later, or Valkey")]
+struct OutdatedServer;
 
 /// The result of trying the coordinator's commands on a scratch key.
 #[derive(Clone, Debug)]
@@ -59,8 +63,20 @@ impl AclProbe {
         })
     }
 
-    /// Returns the error of the first write, unless it is about permissions or memory.
+    /// Returns whether the server is older than Redis 6.2, and so takes `NOMKSTREAM` for a message's ID.
+    ///
+    /// Its version would not tell, because servers can hide it, and look-alikes report any.
+    fn is_outdated(&self) -> bool {
+        self.failures
+            .iter()
+            .any(|(command, error)| command == "XADD" && error.message.contains("Invalid stream ID"))
+    }
+
+    /// Returns why the server rejects writes, unless it is about permissions or memory.
     pub(crate) fn write_error(&self) -> Option<StoreError> {
+        if self.is_outdated() {
+            return Some(ErrorDetail::other(OutdatedServer).misconfigured());
+        }
         let (_, error) = self.failures.iter().find(|(command, _)| command == "SET")?;
         (!error.is_permission_denied() && !error.is_out_of_memory()).then(|| error.clone().into_error())
     }

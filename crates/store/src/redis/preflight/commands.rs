@@ -58,7 +58,7 @@ impl RedisStore {
             let deadline = Instant::now() + self.command_timeout;
             let missing = match self.client.command(ConnectionRole::Default, &key, &command, deadline).await {
                 Ok(reply) => Ok(parse_missing(reply, &REQUIRED_COMMANDS).unwrap_or_default()),
-                Err(CommandError::Rejected(_)) => {
+                Err(CommandError::Rejected(error)) if !error.is_transient() => {
                     is_denied = true;
                     self.client.unknown_commands(&key, &REQUIRED_COMMANDS, deadline).await
                 }
