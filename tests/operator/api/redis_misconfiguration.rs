@@ -1,13 +1,14 @@
 //! Behaviour with a misconfigured Redis: exit code 2 at startup, degraded health at runtime.
 
 use std::io::{Read, Write};
+use std::ops::ControlFlow;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use reqwest::StatusCode;
 use rsc_protocol::{ErrorCode, GroupKey};
-use rsc_testkit::{Api, Daemon, RedisServer, join_request, monitoring_path, wait_until};
+use rsc_testkit::{Api, Daemon, Hook, Proxy, RedisServer, Tool, join_request, monitoring_path, wait_until};
 use serde_json::Value;
 
 /// Asserts that `rsc serve` fails to start, and returns its error line.
@@ -43,6 +44,30 @@ fn startup_error(arguments: &[&str], variables: &[(&str, &str)]) -> String {
 
 async fn command(redis: &RedisServer, args: &[&str]) {
     redis.command::<redis::Value>(args).await;
+}
+
+/// Makes a server behave like Redis 6.0, which takes the option `NOMKSTREAM` for an invalid ID.
+#[derive(Clone)]
+struct WithoutNomkstream;
+
+impl Hook for WithoutNomkstream {
+    fn on_request(&mut self, bytes: &mut Vec<u8>) -> ControlFlow<()> {
+        while let Some(start) = bytes.windows(10).position(|word| word == b"NOMKSTREAM") {
+            bytes[start] = b'X';
+        }
+        ControlFlow::Continue(())
+    }
+}
+
+#[tokio::test]
+async fn redis_6_0_fails_startup_and_is_no_matter_of_permissions() {
+    let redis = RedisServer::start();
+    let proxy = Proxy::with_hook(Some(redis.port()), WithoutNomkstream);
+    let error = startup_error(&["--redis-url", &proxy.redis_url()], &[]);
+    assert!(error.contains("Redis 6.2"), "{error}");
+    let report = Tool::at(&proxy.redis_url()).doctor().await;
+    report.expect("commands.arguments", "error", "XADD");
+    assert!(!report.problems().contains(&"acl"), "{report:#?}");
 }
 
 #[tokio::test]

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use rsc_protocol::GroupKey;
 use rsc_protocol::keys::{Keys, shard_key};
-use rsc_testkit::{Announced, ClusterSettings, Daemon, RedisCluster, RedisSentinel, RedisServer, Tool};
+use rsc_testkit::{Announced, Cli, ClusterSettings, Daemon, RedisCluster, RedisSentinel, RedisServer, Tool};
 
 fn tool(cluster: &RedisCluster) -> Tool {
     Tool::at(&cluster.urls()[0]).set("redis", "mode", "cluster").set("redis", "command-timeout", "1s")
@@ -87,24 +87,38 @@ async fn commands_cover_all_cluster_masters() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn migrating_slot_is_unknown() {
+async fn open_slot_is_named_and_hides_no_other_group() {
     let cluster = RedisCluster::start();
     let daemon = Daemon::builder(&["--redis-mode", "cluster", "--redis-url", &cluster.urls()[0]]).start();
-    let group = daemon.api().create_stream("orders", 2).await;
-    drop(daemon);
+    let api = daemon.api();
+    let group = api.create_stream("orders", 2).await;
+    api.create_stream("mail", 1).await;
     let key = Keys::default().metadata(&group);
     let from = cluster.master_of(&key);
     let to = cluster.masters().into_iter().find(|master| *master != from).unwrap();
     let moving = cluster.start_slot_move(cluster.slot_of(&key), to);
     // Multi-key commands get `TRYAGAIN` while the slot is partly migrated.
     moving.move_key(&key);
-    let report = tool(&cluster).doctor().await;
+    let slot = format!("slot {} ", cluster.slot_of(&key));
+    let cli = Cli::for_daemon(&daemon);
+    let tool_of_cluster = tool(&cluster);
+    let (groups, streams, health, report) = tokio::join!(
+        cli.run(&["groups"]),
+        cli.run(&["streams"]),
+        cli.run(&["health"]),
+        tool_of_cluster.doctor()
+    );
+    let groups = groups.expect_success().stdout;
+    assert!(groups.contains("mail") && groups.contains("UNAVAILABLE"), "{groups}");
+    assert!(health.stdout.contains(&slot) && health.stdout.contains("redis-cli --cluster fix"), "{health:?}");
+    assert!(streams.expect_success().stdout.contains("mail"));
     report.expect("records", "unknown", "TRYAGAIN");
-    assert_eq!(problems(&report), BTreeSet::new(), "{report:#?}");
+    let finding = report.expect("slots", "error", &slot);
+    assert!(finding.hint.as_ref().unwrap().contains("redis-cli --cluster fix"), "{finding:?}");
     moving.finish();
     let report = tool(&cluster).doctor().await;
     assert_eq!(problems(&report), BTreeSet::new(), "{report:#?}");
-    report.expect("records", "ok", "1 group");
+    report.expect("records", "ok", "2 groups");
     drop(cluster);
 }
 

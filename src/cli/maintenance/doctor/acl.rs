@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use redis::Cmd;
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::{GroupKey, shell_quote};
-use rsc_store::{GroupIndex, NodeRole, RedisNode, ServerError, StoreError};
+use rsc_store::{GroupIndex, NodeRole, RedisNode, ReplyClass, ServerError, StoreError};
 
 use super::query::ServerInfo;
 use super::report::Report;
@@ -108,7 +108,7 @@ pub(super) async fn find_probe_key(
         let tag = if number == 0 { "doctor".to_owned() } else { format!("doctor:{number}") };
         let key = format!("{}:{{{tag}}}:probe", redis.keys.prefix());
         match redis.admin.send_to_node(node, &nonexistent_script(&key)).await {
-            Err(StoreError::Rejected(error)) if matches!(error.code.as_str(), "MOVED" | "ASK") => {}
+            Err(StoreError::Rejected(error)) if error.class() == ReplyClass::Redirected => {}
             Ok(_) | Err(StoreError::Rejected(_)) => return Ok(Some(key)),
             Err(error) => return Err(error),
         }
@@ -157,7 +157,7 @@ fn report_failures(
     report: &mut Report,
 ) {
     let subject = format!("user {user} on {address}");
-    if let Some((_, error)) = failures.iter().find(|(_, error)| error.blocks_all_writes()) {
+    if let Some((_, error)) = failures.iter().find(|(_, error)| error.class().blocks_all_writes()) {
         report.error(
             "writes",
             address,
@@ -167,14 +167,26 @@ fn report_failures(
         report.unknown("acl", subject, "permissions cannot be checked while writes are rejected");
         return;
     }
-    // Unsupported commands cannot be granted. The `commands` check reports them.
-    let (unsupported, denied): (Vec<_>, Vec<_>) =
-        failures.iter().partition(|(_, error)| error.is_unknown_command());
-    if unsupported.iter().any(|(command, _)| command == "EVAL") {
-        report.unknown("acl", &subject, "permissions cannot be checked without the EVAL command");
+    let mut denied = Vec::new();
+    for (command, error) in failures {
+        match error.class() {
+            ReplyClass::Denied => denied.push((command, error)),
+            ReplyClass::UnknownCommand if command == "EVAL" => {
+                report.unknown("acl", &subject, "permissions cannot be checked without the EVAL command");
+            }
+            // The `commands` check reports it.
+            ReplyClass::UnknownCommand => {}
+            ReplyClass::Other => report.error(
+                "commands.arguments",
+                address,
+                format!("the server does not support the coordinator's use of {command}: {}", error.message),
+                "use Redis 6.2 or later, or Valkey",
+            ),
+            _ => report.unknown("acl", &subject, format!("{command} could not be tried: {}", error.message)),
+        }
     }
     let Some((_, error)) = denied.first() else { return };
-    let commands: Vec<String> = denied.iter().map(|(command, _)| command.clone()).collect();
+    let commands: Vec<String> = denied.iter().map(|(command, _)| (*command).clone()).collect();
     let is_partial = failures.iter().any(|(command, _)| command == "EVAL" || command == "SET");
     let note = if is_partial { "; grant these to check the remaining commands" } else { "" };
     let message =

@@ -162,10 +162,7 @@ impl Failure {
     /// Returns whether the cause is the user or the server's state, so that the command may be supported.
     fn hides_support(&self) -> bool {
         let Failure::Rejected(error) = self else { return false };
-        error.is_permission_denied()
-            || error.blocks_all_writes()
-            || error.is_out_of_memory()
-            || matches!(error.code.as_str(), "MOVED" | "ASK" | "TRYAGAIN" | "LOADING")
+        error.is_permission_denied() || error.is_transient() || error.is_out_of_memory()
     }
 
     fn describe(&self, command: &str) -> String {

@@ -10,7 +10,9 @@ mod deployment;
 mod durability;
 mod format;
 mod groups;
+mod load_time;
 mod mutexes;
+mod open_slots;
 mod query;
 mod replication;
 mod report;
@@ -26,7 +28,7 @@ use clap::Args;
 use rsc_process::args::Output;
 use rsc_process::stdio;
 use rsc_redis::Hint;
-use rsc_store::{HealthCheck, NodeRole, RedisNode, StoreError};
+use rsc_store::{HealthCheck, NodeRole, RedisNode, ReplyClass, StoreError};
 
 use super::{NO_CONFIGURATION, NO_CONFIGURATION_HINT, RedisContext};
 use crate::cli::args::StoreArguments;
@@ -134,6 +136,8 @@ async fn check_servers(redis: &RedisContext, nodes: &[RedisNode], report: &mut R
         }
         return;
     }
+    let slots = open_slots::check(redis, &servers, report).await;
+    report_if_aborted("slots", slots, redis, report);
     deployment::check(redis, &servers, report).await;
     let mut full_servers = Vec::new();
     let acl = acl::check(redis, &servers, &mut full_servers, report).await;
@@ -146,6 +150,7 @@ async fn check_servers(redis: &RedisContext, nodes: &[RedisNode], report: &mut R
     mutexes::check(redis, &found, &mut budget, report).await;
     shards::check(redis, &found, &mut budget, report).await;
     retention::check(redis, &found, &mut budget, report).await;
+    load_time::check(redis, &servers, &found, &mut budget, report).await;
 }
 
 fn report_if_aborted(
@@ -231,13 +236,13 @@ async fn report_connection_error(redis: &RedisContext, error: &StoreError, repor
         return;
     }
     let hint = match error {
-        StoreError::Rejected(error) => match error.code.as_str() {
-            "NOPERM" => "grant the permissions listed in docs/operations/redis.md",
-            "CLUSTERDOWN" => {
+        StoreError::Rejected(error) => match error.class() {
+            ReplyClass::Denied => "grant the permissions listed in docs/operations/redis.md",
+            ReplyClass::ClusterDown => {
                 "point redis.urls to the right cluster, or assign slots with redis-cli --cluster \
                  create or --cluster fix"
             }
-            "LOADING" => "wait until the server has loaded its data",
+            ReplyClass::Loading => "wait until the server has loaded its data",
             _ => "check the server's log",
         },
         StoreError::Misconfigured(detail) if detail.hints.contains(&Hint::CREDENTIALS) => {
@@ -245,6 +250,9 @@ async fn report_connection_error(redis: &RedisContext, error: &StoreError, repor
         }
         StoreError::Misconfigured(_) => "correct the setting named in the message",
         StoreError::WrongType(_) => "rename the key",
+        StoreError::Unavailable(detail) if detail.hints.contains(&Hint::PORT_MAY_REQUIRE_TLS) => {
+            "try rediss:// in redis.urls; otherwise check that the server is not stalled"
+        }
         StoreError::Unavailable(_) => {
             "start the server, correct redis.urls, or check for a firewall that drops packets"
         }

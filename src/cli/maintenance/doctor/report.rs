@@ -20,6 +20,7 @@ const IDS: &[&str] = &[
     "version",
     "settings",
     "commands",
+    "commands.arguments",
     "commands.consumers",
     "commands.ack",
     "eviction",
@@ -30,6 +31,7 @@ const IDS: &[&str] = &[
     "timeouts",
     "clock",
     "clock.nodes",
+    "slots",
     "deployment",
     "writes",
     "acl",
@@ -64,8 +66,10 @@ const IDS: &[&str] = &[
     "shard.rights",
     "shard.missing",
     "shard.full",
+    "shard.trimmed",
     "shard.unread",
     "retention",
+    "load-time",
 ];
 
 /// The severity of a finding.

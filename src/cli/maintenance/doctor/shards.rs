@@ -186,7 +186,11 @@ async fn inspect_stream(
         known.extend(group.known_shards().iter());
         read_or_reported.extend(group.read_set().iter());
         for problem in shard_problems(&redis.store, group, &redis.timing).await? {
-            let id = if problem.kind == ProblemKind::Stranded { "shard.unread" } else { "shard.missing" };
+            let id = match problem.kind {
+                ProblemKind::Stranded => "shard.unread",
+                ProblemKind::Trimmed => "shard.trimmed",
+                _ => "shard.missing",
+            };
             let name = group.key.consumer_group();
             let hint = problem.next_step.as_ref().map(|step| step_with_command(step, prefix, name));
             report.problem_with_hint(id, format!("{prefix}/{name}"), &problem, hint);
