@@ -2,8 +2,8 @@
 //!
 //! This crate has no command of its own. The server, the command-line tools and the sidecar build on it.
 //!
-//! Each module imports only from those before it: `escape`, `time`, `trace_headers`, `open_files`, `signals`, `listener`,
-//! `log_writer`, `panic`, `logging`, `stdio`, `args`, `connection`, `client`.
+//! Each module imports only from those before it: `escape`, `time`, `trace_headers`, `open_files`, `signals`,
+//! `listener`, `log_writer`, `panic`, `logging`, `stdio`, `args`, `connection`, `client`.
 
 pub mod args;
 pub mod client;

@@ -140,7 +140,8 @@ impl Dialer {
     ) -> Result<Established, RedisClientError> {
         let first_line = FirstLine::default();
         let opened = self.open(endpoint, resolved, &first_line).await;
-        // redis-rs reports every error reply to `AUTH` as a wrong password, even the refusal of a full server.
+        // redis-rs reports every error reply to `AUTH` as a wrong password, even the refusal of a full
+        // server.
         let is_login_failure = matches!(
             &opened,
             Err(RedisClientError::Misconfigured(detail)) if matches!(detail.cause, Cause::Login(None))
@@ -371,8 +372,8 @@ impl Dialer {
 
     /// Selects the database, names the connection and checks the server's mode.
     ///
-    /// Except for `SELECT`, most error replies (`LOADING`, `NOPERM`) are ignored here. The first command that is
-    /// affected reports them with more context.
+    /// Except for `SELECT`, most error replies (`LOADING`, `NOPERM`) are ignored here. The first command that
+    /// is affected reports them with more context.
     async fn initialize(
         &self,
         connection: &mut MultiplexedConnection,

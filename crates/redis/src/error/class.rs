@@ -32,7 +32,7 @@ pub enum ReplyClass {
     Denied,
     /// The command is unsupported, renamed or disabled.
     UnknownCommand,
-    /// Anything else, which repeating the command does not change. Most concern its key or its arguments,
+    /// Repeating the command does not help. Most of these errors concern its key or its arguments,
     /// such as `WRONGTYPE`, `NOGROUP`, `BUSYGROUP`, `NOSCRIPT` and `CROSSSLOT`.
     Other,
 }
@@ -80,7 +80,8 @@ impl ReplyClass {
         found.min_by_key(|(position, _)| *position).map_or(Self::Other, |(_, class)| class)
     }
 
-    /// Returns whether the cause is a state of the server that can end by itself, so that a retry may succeed.
+    /// Returns whether the cause is a state of the server that can end by itself, so that a retry may
+    /// succeed.
     #[must_use]
     pub fn is_transient(self) -> bool {
         match self {

@@ -45,7 +45,8 @@ pub struct StreamSample {
     pub max_deleted_id: Option<EntryId>,
     /// The samples with which [`GroupSample::skipped`] can be compared.
     pub counter_scope: CounterScope,
-    /// In a [`CounterScope::Replication`], for how many seconds the server has been counting, if that is known.
+    /// In a [`CounterScope::Replication`], for how many seconds the server has been counting, if that is
+    /// known.
     pub counted_seconds: Option<u64>,
     /// The requested groups that exist on the stream.
     pub groups: BTreeMap<String, GroupSample>,

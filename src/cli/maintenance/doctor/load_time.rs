@@ -1,9 +1,9 @@
 //! Warns if failing messages make Redis slow to load a snapshot.
 //!
-//! Since 8.6, Redis keeps a group's pending entries in a list that is sorted by delivery time. It loads them in
-//! the order of their IDs, and walks that list for each. A retry gives an old ID a new delivery time, so every
-//! message that waits behind it costs a step. Consumers cannot avoid that, because the delivery time holds the
-//! retry delay (protocol: "Retries").
+//! Since 8.6, Redis keeps a group's pending entries in a list that is sorted by delivery time. It loads them
+//! in the order of their IDs, and walks that list for each. A retry gives an old ID a new delivery time, so
+//! every message that waits behind it costs a step. Consumers cannot avoid that, because the delivery time
+//! holds the retry delay (protocol: "Retries").
 
 use redis::Value;
 use rsc_protocol::keys::shard_key;

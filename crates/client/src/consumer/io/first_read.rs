@@ -1,7 +1,8 @@
 //! Warns if a session's first read passes over messages that were trimmed unread.
 //!
 //! Since Redis 7.4, and in Valkey, such a read adds the missing messages to the group's `entries-read`. The
-//! coordinator's next sample then finds nothing amiss, so only the reader can compare the counter with what it got.
+//! coordinator's next sample then finds nothing amiss, so only the reader can compare the counter with what
+//! it got.
 
 use ::redis::{Cmd, Value};
 use parking_lot::Mutex;
@@ -38,7 +39,8 @@ impl<'a, C: Connection> FirstRead<'a, C> {
         }
     }
 
-    /// An older server's counter also jumps when it makes up for deliveries that a restart has made it forget.
+    /// An older server's counter also jumps when it makes up for deliveries that a restart has made it
+    /// forget.
     async fn has_reliable_counter(&self) -> bool {
         let key = &self.commands.shard;
         let check = self.commands.keeps_entries_read();

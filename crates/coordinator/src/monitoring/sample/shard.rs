@@ -353,7 +353,8 @@ fn count_trimmed(
             false => is_new && !may_have_deletions,
         };
         // Deliveries that the server has lost count of look like a loss.
-        // An adopted Redis consumer group is older than its metadata, and so are the first messages of its shard.
+        // An adopted Redis consumer group is older than its metadata, and so are the first messages of its
+        // shard.
         let has_only_new_messages = is_new && stream.first_id.is_some_and(is_in_lifetime);
         let has_every_delivery = !has_read
             || stream.counter_scope == CounterScope::Persistent
