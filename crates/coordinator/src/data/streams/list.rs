@@ -68,8 +68,9 @@ async fn owner(catalog: &Catalog, candidates: Vec<GroupKey>) -> Result<Option<Gr
 async fn read_group(catalog: &Catalog, candidates: Vec<GroupKey>) -> Result<Option<Group>, StoreError> {
     match resolve(&catalog.storage, candidates).await {
         Ok(IndexEntry::Group { loaded, .. }) => Ok(Some(loaded.group)),
-        Err(error) if !error.is_slot_moving() => Err(error),
-        Ok(_) | Err(_) => Ok(None),
+        // Redis denies the group's keys, or their slot is being moved.
+        Ok(_) | Err(StoreError::Rejected(_)) => Ok(None),
+        Err(error) => Err(error),
     }
 }
 
