@@ -62,8 +62,9 @@ export interface SkipOptions {
 
 export interface Skipped {
   /**
-   * The number of messages, without one whose running call has succeeded instead. For a backlog, it
-   * is the key's {@link KeyStatus.waiting}, or `null` if they are not counted. They can then be many.
+   * The number of messages, without one whose running call has succeeded instead. For a backlog
+   * whose dead letters are not counted yet, or that is discarded, it is the key's
+   * {@link KeyStatus.waiting}, or `null` if they are not counted. They can then be many.
    */
   count: number | null;
   /** Whether the skip may cover more messages than `count`. */

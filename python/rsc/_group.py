@@ -62,8 +62,8 @@ class Skipped:
     count: int | None
     """The number of messages, without one whose running call has succeeded instead.
 
-    For a backlog, it is the key's `KeyStatus.waiting`, or `None` if they are not counted. They
-    can then be many.
+    For a backlog whose dead letters are not counted yet, or that is discarded, it is the key's
+    `KeyStatus.waiting`, or `None` if they are not counted. They can then be many.
     """
     is_lower_bound: bool
     """Whether the skip may cover more messages than `count`."""

@@ -89,7 +89,10 @@ pub(super) fn table() -> Vec<Route> {
         monitoring("health", "/health").filtered().get(monitoring::health),
         monitoring("session", "/session").filtered().get(login::session),
         monitoring("compatibility", "/compatibility").filtered().get(monitoring::compatibility),
-        monitoring(AUDIT, "/audit").filtered().query(&["limit", "before", "list"]).get(audit::read),
+        monitoring(AUDIT, "/audit")
+            .filtered()
+            .query(&["limit", "before", "list", "dryRuns"])
+            .get(audit::read),
         monitoring("groups", "/groups")
             .filtered()
             .query(&["stream", "limit", "after", "top", "prefer"])

@@ -20,11 +20,26 @@ pub(crate) struct AuditLog {
     /// The Redis sink. `None` when `audit.sink` is `log`.
     trail: Option<Arc<dyn AuditTrail>>,
     recent: Mutex<HashMap<AuditList, VecDeque<AuditRow>>>,
+    /// The refusals that no entry mentions yet.
+    dropped: Mutex<HashMap<AuditList, u64>>,
 }
 
 impl AuditLog {
     pub(crate) fn new(trail: Option<Arc<dyn AuditTrail>>) -> Self {
-        AuditLog { trail, recent: Mutex::default() }
+        AuditLog { trail, recent: Mutex::default(), dropped: Mutex::default() }
+    }
+
+    /// Counts a refusal that gets no entry. Returns whether it is the first since [`Self::take_dropped`].
+    pub(crate) fn count_dropped(&self, list: AuditList) -> bool {
+        let mut dropped = self.dropped.lock();
+        let count = dropped.entry(list).or_default();
+        *count += 1;
+        *count == 1
+    }
+
+    /// Returns and resets the number of refusals that have got no entry.
+    pub(crate) fn take_dropped(&self, list: AuditList) -> u64 {
+        self.dropped.lock().remove(&list).unwrap_or(0)
     }
 
     /// Logs and persists an entry.
@@ -95,13 +110,21 @@ impl AuditLog {
         before: Option<EntryId>,
         limit: usize,
     ) -> Result<AuditResponse, StoreError> {
+        let dropped_refusals = self.dropped.lock().get(&list).copied();
+        let response = |sink: AuditSink, entries, next| AuditResponse {
+            sink: sink.as_str().to_owned(),
+            entries,
+            next,
+            dropped_refusals,
+            is_filtered: false,
+        };
         let Some(trail) = &self.trail else {
             let mut lists = self.recent.lock();
             let recent = lists.entry(list).or_default();
             let mut older = recent.iter().rev().filter(|row| before.is_none_or(|before| row.id < before));
             let entries: Vec<_> = older.by_ref().take(limit).cloned().collect();
             let next = older.next().and(entries.last()).map(|row| row.id);
-            return Ok(AuditResponse { sink: AuditSink::Log.as_str().to_owned(), entries, next });
+            return Ok(response(AuditSink::Log, entries, next));
         };
         let page = trail.audit(list, before, limit).await?;
         let next = page.entries.last().filter(|_| page.more).map(|(id, _)| *id);
@@ -109,10 +132,6 @@ impl AuditLog {
             Ok(entry) => AuditRow { id, entry: Some(entry), unreadable: None },
             Err(_) => AuditRow { id, entry: None, unreadable: Some(text) },
         };
-        Ok(AuditResponse {
-            sink: AuditSink::Redis.as_str().to_owned(),
-            entries: page.entries.into_iter().map(row).collect(),
-            next,
-        })
+        Ok(response(AuditSink::Redis, page.entries.into_iter().map(row).collect(), next))
     }
 }

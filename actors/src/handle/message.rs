@@ -49,19 +49,21 @@ impl Request {
 
     /// Describes this request if its outcome is unknown. `None` if its sender retries anyway.
     pub fn in_doubt(&self, group: &GroupKey) -> Option<InDoubt> {
-        Some(match self {
-            Self::Delete(request) if request.dry_run => return None,
-            Self::Delete(_) => InDoubt::Deletion(group.clone()),
-            Self::Command(Command::Evict { member_id }) => InDoubt::Eviction(member_id.clone()),
-            Self::Command(Command::Migrate { resharding_id, .. }) => {
-                InDoubt::MigrationStep(resharding_id.clone())
-            }
-            Self::Command(Command::Control(_)) => InDoubt::Control(group.clone()),
-            Self::Command(Command::RaiseWatermark(raise)) if raise.is_override => {
-                InDoubt::GiveUpOrder(group.clone())
-            }
-            Self::Command(Command::Provisioned) => InDoubt::GroupCreation(group.clone()),
-            Self::Command(_) => return None,
+        match self {
+            Self::Delete(request) => (!request.dry_run).then(|| InDoubt::Deletion(group.clone())),
+            Self::Command(command) => Self::command_in_doubt(command, group),
+        }
+    }
+
+    fn command_in_doubt(command: &Command, group: &GroupKey) -> Option<InDoubt> {
+        Some(match command {
+            Command::Confirmed { command, .. } => return Self::command_in_doubt(command, group),
+            Command::Evict { member_id } => InDoubt::Eviction(member_id.clone()),
+            Command::Migrate { resharding_id, .. } => InDoubt::MigrationStep(resharding_id.clone()),
+            Command::Control(_) => InDoubt::Control(group.clone()),
+            Command::RaiseWatermark(raise) if raise.is_override => InDoubt::GiveUpOrder(group.clone()),
+            Command::Provisioned => InDoubt::GroupCreation(group.clone()),
+            _ => return None,
         })
     }
 

@@ -55,7 +55,8 @@ pub struct ActorStatus {
     pub unknown_outcomes: u64,
     /// The number of restarts after a panic.
     pub restarts: u64,
-    /// `false` during an expiry grace period, when requests are served but members are not expired.
+    /// Whether this instance may expire members now. It is `false` during an expiry grace period, and also
+    /// while this instance leaves that to another one that it sees serving the group, which is healthy.
     pub expiry_enabled: bool,
     /// How far Redis time is behind the group's last write, in milliseconds; `null` below one
     /// second. No deadline passes until it catches up.

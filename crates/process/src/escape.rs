@@ -2,11 +2,18 @@
 
 /// Escapes control, bidirectional and invisible characters as `\u{1b}`.
 ///
-/// Names come from clients and could otherwise inject terminal escape sequences.
+/// Names come from clients and could otherwise inject terminal escape sequences. A joiner inside an
+/// emoji or a Persian word is part of the text, and stays.
 pub fn escaped(text: &str) -> String {
+    let is_hidden = |character: char| character.is_control() || is_invisible(character);
+    let can_be_joined = |character: char| character >= '\u{600}' && !is_hidden(character);
     let mut shown = String::with_capacity(text.len());
-    for character in text.chars() {
-        if character.is_control() || is_invisible(character) {
+    let mut characters = text.chars().peekable();
+    while let Some(character) = characters.next() {
+        let joins = matches!(character, '\u{200c}' | '\u{200d}')
+            && shown.ends_with(can_be_joined)
+            && characters.peek().copied().is_some_and(can_be_joined);
+        if is_hidden(character) && !joins {
             shown.extend(character.escape_default());
         } else {
             shown.push(character);
@@ -52,6 +59,10 @@ mod tests {
     fn escapes_control_and_invisible_characters() {
         assert_eq!(escaped("m\u{1b}[31m\n\u{9b}2J\u{202e}x주문"), "m\\u{1b}[31m\\n\\u{9b}2J\\u{202e}x주문");
         assert_eq!(json_escaped("{\"a\": \"\u{9b}\u{202e}é\"}\n"), "{\"a\": \"\\u009b\\u202eé\"}\n");
+        for joined in ["👩\u{200d}💻", "می\u{200c}روم"] {
+            assert_eq!(escaped(joined), joined);
+        }
+        assert_eq!(escaped("a\u{200d}b 💻\u{200d}"), "a\\u{200d}b 💻\\u{200d}");
         let same = |text: &str| {
             let shown: serde_json::Value = serde_json::from_str(&json_escaped(text)).unwrap();
             assert_eq!(shown, serde_json::from_str::<serde_json::Value>(text).unwrap());

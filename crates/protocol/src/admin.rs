@@ -7,6 +7,8 @@ use serde::{Deserialize, Serialize};
 use crate::controls::{Controls, Position};
 use crate::heartbeat::ShardRef;
 use crate::open_enum::open_enum;
+use crate::plan::{Confirmation, PlanLimit};
+use crate::requested_time::RequestedPosition;
 use crate::streams::Retention;
 use crate::time::Timestamp;
 use crate::{Epoch, MetadataVersion, ShardSet, StoreRevision};
@@ -33,11 +35,11 @@ pub struct CreateStreamRequest {
     /// The rebalance timeout, at least the lease. Defaults to the coordinator's (extension).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rebalance_timeout_ms: Option<u64>,
-    /// The first message to deliver from the existing shards: `earliest`, `latest`, an ISO 8601
-    /// time or a message ID (extension).
+    /// The first message to deliver from the existing shards: `earliest`, `latest`, an age such as `5m`, an
+    /// ISO 8601 time with its offset, or a message ID (extension).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
-    pub start_position: Option<Position>,
+    pub start_position: Option<RequestedPosition>,
     /// Check the request and return its result without changing anything (extension).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub dry_run: bool,
@@ -67,6 +69,13 @@ pub struct CreateStreamResponse {
     /// Whether this is only a plan (extension).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub dry_run: bool,
+    /// Only after a creation: the requested start, with an age resolved to a time (extension).
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub start_position: Option<Position>,
+    /// In a dry run, the request fields that limit the real request to this plan.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub confirm_with: Option<Box<Confirmation>>,
 }
 
 /// Body of `POST /streams/{p}/groups/{g}`.
@@ -88,11 +97,11 @@ pub struct CreateGroupRequest {
     /// The rebalance timeout, at least the lease. Defaults to the coordinator's (extension).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rebalance_timeout_ms: Option<u64>,
-    /// The first message to deliver from the existing shards: `earliest`, `latest`, an ISO 8601
-    /// time or a message ID (extension).
+    /// The first message to deliver from the existing shards: `earliest`, `latest`, an age such as `5m`, an
+    /// ISO 8601 time with its offset, or a message ID (extension).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
-    pub start_position: Option<Position>,
+    pub start_position: Option<RequestedPosition>,
     /// Check the request and return its result without changing anything (extension).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub dry_run: bool,
@@ -119,6 +128,9 @@ pub struct DeleteGroupRequest {
     /// Check the request and return its result without changing anything (extension).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub dry_run: bool,
+    /// The `plan` of the dry run's `confirmWith`, which limits the change to it. A dry run ignores it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub plan: Option<PlanLimit>,
 }
 
 /// Body of `DELETE /streams/{p}/groups/{g}/members/{m}`.
@@ -134,6 +146,9 @@ pub struct EvictRequest {
     /// Check the request and return its result without changing anything (extension).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub dry_run: bool,
+    /// The `plan` of the dry run's `confirmWith`, which limits the change to it. A dry run ignores it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub plan: Option<PlanLimit>,
 }
 
 /// Response of `DELETE /streams/{p}/groups/{g}/members/{m}`.
@@ -162,6 +177,9 @@ pub struct EvictResponse {
     /// Whether this is only a plan (extension).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub dry_run: bool,
+    /// In a dry run, the request fields that limit the real request to this plan.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub confirm_with: Option<Box<Confirmation>>,
 }
 
 open_enum! {
@@ -291,6 +309,13 @@ pub struct GroupResponse {
     /// Whether this is only the plan of a creation or deletion (extension).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub dry_run: bool,
+    /// Only after a creation: the requested start, with an age resolved to a time (extension).
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub start_position: Option<Position>,
+    /// In a dry run, the request fields that limit the real request to this plan.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub confirm_with: Option<Box<Confirmation>>,
 }
 
 /// The removal of a group's Redis consumer group.
@@ -302,4 +327,7 @@ pub struct GroupRemoval {
     pub shards: ShardSet,
     /// Whether the coordinator had no such group. The group's state and counters are then blank.
     pub unmanaged: bool,
+    /// Whether a message has arrived in the last 10 s. The plan then also covers those that arrive later.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_being_written: bool,
 }

@@ -8,6 +8,9 @@ use crate::error::ErrorCode;
 use crate::open_enum::open_enum;
 use crate::time::Timestamp;
 
+/// The `action` of an entry whose `after.count` is the number of refusals that got no entry of their own.
+pub const DROPPED_REFUSALS: &str = "dropped_refusals";
+
 /// An attempted mutation and its outcome.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -89,6 +92,13 @@ pub struct AuditResponse {
     pub entries: Vec<AuditRow>,
     /// The `before` value for the next page, if any.
     pub next: Option<EntryId>,
+    /// The refusals beyond the rate limit that this instance has not yet counted in a `dropped_refusals`
+    /// entry. Absent if there are none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub dropped_refusals: Option<u64>,
+    /// Whether the caller sees only the entries of some streams.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_filtered: bool,
 }
 
 /// Where audit entries go.

@@ -8,6 +8,8 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::entry_id::EntryId;
+use crate::plan::{Confirmation, PlanLimit};
+use crate::requested_time::RequestedPosition;
 use crate::{ShardSet, Timestamp};
 
 /// The upper bound on any group's own lease, in milliseconds.
@@ -234,6 +236,8 @@ macro_rules! request {
             /// Return the result without changing anything.
             #[serde(default)]
             pub dry_run: bool,
+            /// The `plan` of the dry run's `confirmWith`, which limits the change to it. A dry run ignores it.
+            pub plan: Option<PlanLimit>,
         }
     };
 }
@@ -272,9 +276,10 @@ request! {
 request! {
     /// Body of `POST …/seek`.
     SeekRequest {
-        /// The first message to deliver: `earliest`, `latest`, an ISO 8601 time or a message ID.
+        /// The first message to deliver: `earliest`, `latest`, an age such as `5m`, an ISO 8601 time with
+        /// its offset, or a message ID.
         #[cfg_attr(feature = "openapi", schema(value_type = String))]
-        pub to: Position,
+        pub to: RequestedPosition,
         /// Shard indexes. Defaults to all shards.
         pub shards: Option<Vec<u32>>,
     }
@@ -303,6 +308,9 @@ pub struct ControlsResponse {
     /// For a seek: its effect at the time of the request.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub impact: Option<SeekImpact>,
+    /// In a dry run, the request fields that limit the real request to this plan.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub confirm_with: Option<Box<Confirmation>>,
 }
 
 /// The number of messages that a seek affects.

@@ -133,4 +133,8 @@ pub struct SkippedBacklog {
     pub is_finished: bool,
     /// The shards in which the request waits for an owner. That includes those that are being drained.
     pub shards_without_owner: Vec<u32>,
+    /// The number of messages that the request has dead-lettered or discarded. Absent while that is not
+    /// known. Of a discard, only the consumers know it, unless the key had no messages.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub skipped: Option<u64>,
 }

@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::memory::MemoryProblem;
+use crate::plan::{Confirmation, PlanLimit};
 use crate::problems::{Problem, ProblemKind};
 use crate::{ShardSet, Timestamp};
 
@@ -218,6 +219,9 @@ pub struct RepairRequest {
     /// Return the repairs without making them.
     #[serde(default)]
     pub dry_run: bool,
+    /// The `plan` of the dry run's `confirmWith`, which limits the change to it. A dry run ignores it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub plan: Option<PlanLimit>,
 }
 
 /// Response of `POST /streams/{p}/repair`.
@@ -233,6 +237,9 @@ pub struct RepairResponse {
     pub created_shards: ShardSet,
     /// Redis consumer groups that are recreated. Empty if nothing is missing.
     pub groups: Vec<GroupRepair>,
+    /// In a dry run, the request fields that limit the real request to this plan.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub confirm_with: Option<Box<Confirmation>>,
 }
 
 /// A Redis consumer group that is recreated at the start of some shards.

@@ -6,6 +6,19 @@ use crate::monitoring::FieldText;
 use crate::open_enum::open_enum;
 use crate::problems::{NextStep, Problem};
 
+/// The memory use of one Redis master.
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct NodeUsage {
+    /// The node's address.
+    pub node: String,
+    /// The bytes that count towards its limit.
+    pub used_bytes: u64,
+    /// Its `maxmemory`, or `null` if it has none.
+    pub max_bytes: Option<u64>,
+}
+
 /// A problem with the memory of one Redis master.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

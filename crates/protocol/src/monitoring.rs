@@ -12,6 +12,7 @@ use crate::MetadataVersion;
 pub use crate::entry_id::{EntryId, EntryIdError};
 use crate::heartbeat::ShardRef;
 use crate::resize::DrainWait;
+use crate::time::Timestamp;
 
 /// The raw bytes of a message's field name or value.
 ///
@@ -193,6 +194,12 @@ pub struct MessagesResponse {
     /// Exclusive cursor for the next page, or `null`. Pass it as `from` for `asc` and as `to` for
     /// `desc`.
     pub next: Option<String>,
+    /// The time that `from` stands for. Absent if the range has no start, or an exclusive one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub from_time: Option<Timestamp>,
+    /// The time that `to` stands for. Absent if the range has no end, or an exclusive one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub to_time: Option<Timestamp>,
 }
 
 /// A stream entry.

@@ -210,4 +210,7 @@ pub struct GiveUpOrderResponse {
     pub has_later_resize: bool,
     /// The shards whose remaining messages can now be overtaken.
     pub overtaken: Vec<BlockingShard>,
+    /// In a dry run, the request fields that limit the real request to this plan.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub confirm_with: Option<Box<crate::plan::Confirmation>>,
 }

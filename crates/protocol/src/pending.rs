@@ -283,7 +283,8 @@ pub(crate) fn shorten(text: &str, max_bytes: usize) -> &str {
 pub struct PendingResponse {
     /// Messages that were delivered and are not acknowledged, in all shards.
     pub pending: u64,
-    /// The number of blocked keys that owners report, including those missing from `keys`.
+    /// The number of blocked keys that owners report, including those missing from `keys`. A key counts
+    /// once, although it has a second row while its newer messages are `HELD` in another shard.
     pub blocked_keys: u64,
     /// Up to 100 keys: the blocked ones by state and age, then the busiest ones.
     pub keys: Vec<PendingKey>,

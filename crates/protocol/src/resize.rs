@@ -6,7 +6,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::heartbeat::ShardRef;
 use crate::open_enum::open_enum;
+use crate::plan::{Confirmation, PlanLimit};
 use crate::pluralize;
+use crate::requested_time::RequestedDeadline;
 use crate::time::Timestamp;
 
 /// The migration ID returned when the stream already has the requested count.
@@ -115,9 +117,11 @@ pub struct ScaleRequest {
     /// The reason, for the audit log. Optional.
     #[serde(default, deserialize_with = "crate::null_is_default")]
     pub reason: String,
-    /// The earliest time at which the migration may finish. It can be rolled back until then.
+    /// The earliest time at which the migration may finish, or a delay such as `5m`. It can be rolled back
+    /// until then.
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
     #[serde(default)]
-    pub deprecated_after: Option<Timestamp>,
+    pub deprecated_after: Option<RequestedDeadline>,
     /// The handling of removed shards. Defaults to `KEEP`.
     #[serde(default)]
     pub retire: Option<Retire>,
@@ -127,6 +131,9 @@ pub struct ScaleRequest {
     /// Return the plan without changing anything.
     #[serde(default)]
     pub dry_run: bool,
+    /// The `plan` of the dry run's `confirmWith`, which limits the change to it. A dry run ignores it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub plan: Option<PlanLimit>,
 }
 
 /// Body of `POST /streams/{p}/groups/{g}/migrations/{id}/rollback`. Unknown fields are rejected.
@@ -145,6 +152,9 @@ pub struct RollbackRequest {
     /// Check the request and return its result without changing anything (extension).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub dry_run: bool,
+    /// The `plan` of the dry run's `confirmWith`, which limits the change to it. A dry run ignores it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub plan: Option<PlanLimit>,
 }
 
 /// One migration of one group.
@@ -210,6 +220,9 @@ pub struct MigrationResponse {
     /// Whether this is the plan of a rollback. The other fields show the state before it (extension).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub dry_run: bool,
+    /// In a dry run, the request fields that limit the real request to this plan.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub confirm_with: Option<Box<Confirmation>>,
 }
 
 /// Details of a rollback request.
@@ -379,6 +392,12 @@ pub struct ScalePlan {
     /// The current problems of the stream's groups, which can delay the resize (extension).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub group_problems: Vec<crate::problems::GroupProblems>,
+    /// The requested earliest finish time, with a delay resolved to a time.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub deprecated_after: Option<Timestamp>,
+    /// In a dry run, the request fields that limit the real request to this plan.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub confirm_with: Option<Box<Confirmation>>,
 }
 
 /// The effect of a resize on one group's assignment.

@@ -6,8 +6,10 @@ use crate::ShardSet;
 use crate::monitoring::{EntryId, Message};
 use crate::open_enum::open_enum;
 use crate::pending::KeyState;
+use crate::time::Timestamp;
 
-/// Response of `GET …/messages`: the result of one step of a search.
+/// Response of `GET …/messages`: the result of one step of a search. Without a key, it has the newest
+/// messages of all shards and no further step.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -24,6 +26,12 @@ pub struct SearchResponse {
     pub next: Option<String>,
     /// The `cursor` of a new search, for the messages that have arrived since this one began.
     pub follow: String,
+    /// The time that `from` stands for. Absent if the range has no start, or an exclusive one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub from_time: Option<Timestamp>,
+    /// The time that `to` stands for. Absent if the range has no end, or an exclusive one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub to_time: Option<Timestamp>,
 }
 
 /// Identifies a message of a stream. IDs are unique only within a shard. The order is by ID first.
@@ -111,8 +119,8 @@ open_enum! {
         Unread,
         /// It has been delivered, and is not acknowledged.
         Pending,
-        /// The group is past it. That includes a message that a seek passed over, or whose dead letter was
-        /// purged.
+        /// The group is past it, which does not prove that it was handled: it may have been discarded, a seek
+        /// may have passed over it, or its dead letter may have been purged.
         Acknowledged,
         /// The group is past it, and it has a dead letter or a redriven copy.
         DeadLettered,

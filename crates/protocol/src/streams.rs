@@ -5,10 +5,12 @@
 use serde::{Deserialize, Serialize};
 
 use crate::controls::Position;
+use crate::memory::NodeUsage;
 use crate::monitoring::{EntryId, FieldText, Message};
 use crate::open_enum::open_enum;
+use crate::plan::{Confirmation, PlanLimit};
 use crate::selection::{ErrorCount, Selection};
-use crate::{ErrorBody, ShardRef};
+use crate::{ErrorBody, ShardRef, Timestamp};
 
 /// Default retention is shortened on a Redis node that uses at least this percentage of `maxmemory`.
 pub const DEFAULT_RETENTION_MEMORY_PERCENT: u64 = 70;
@@ -39,6 +41,9 @@ pub struct StreamList {
     pub streams: Vec<StreamSummary>,
     /// The `after` value for the next page, or `null`.
     pub next: Option<String>,
+    /// The memory use of each Redis master at the latest check. Absent if it is unknown.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub memory: Vec<NodeUsage>,
 }
 
 /// A stream that has groups, a retention setting or an unfinished deletion.
@@ -75,6 +80,10 @@ pub struct StreamSummary {
     /// The groups that held back retention at this instance's latest trim, oldest message first.
     #[serde(default)]
     pub retention_held_by: Vec<RetentionHolder>,
+    /// The time from which every shard has all of its messages, if the latest lag sample shows that older
+    /// ones have been removed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub history_from: Option<Timestamp>,
 }
 
 /// Body of `POST /streams/{p}/retention`.
@@ -97,6 +106,9 @@ pub struct RetentionRequest {
     /// Report what would be trimmed, and change nothing.
     #[serde(default)]
     pub dry_run: bool,
+    /// The `plan` of the dry run's `confirmWith`, which limits the change to it. A dry run ignores it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub plan: Option<PlanLimit>,
 }
 
 /// A stream's retention setting and its current effect.
@@ -117,6 +129,9 @@ pub struct RetentionResponse {
     pub trimmable_is_at_least: bool,
     /// The Redis consumer groups that keep messages older than the window, oldest message first.
     pub held_by: Vec<RetentionHolder>,
+    /// In a dry run, the request fields that limit the real request to this plan.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub confirm_with: Option<Box<Confirmation>>,
 }
 
 impl RetentionResponse {
@@ -188,6 +203,9 @@ pub struct DeleteStreamRequest {
     /// Report what would be deleted, and change nothing.
     #[serde(default)]
     pub dry_run: bool,
+    /// The `plan` of the dry run's `confirmWith`, which limits the change to it. A dry run ignores it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub plan: Option<PlanLimit>,
 }
 
 /// Response of `DELETE /streams/{p}`: the stream before its deletion.
@@ -213,6 +231,12 @@ pub struct DeleteStreamResponse {
     pub unread: Vec<UnreadMessages>,
     /// In a dry run, the error that the deletion would get.
     pub rejection: Option<ErrorBody>,
+    /// With `deleteData`, whether a message has arrived in the last 10 s. The plan then covers later ones too.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_being_written: bool,
+    /// In a dry run, the request fields that limit the real request to this plan.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub confirm_with: Option<Box<Confirmation>>,
 }
 
 /// The messages that a Redis consumer group has not acknowledged, over all shards.

@@ -4,5 +4,6 @@ pub(crate) mod body;
 pub(crate) mod json;
 pub(crate) mod names;
 pub(crate) mod query;
+pub(crate) mod range;
 pub(crate) mod source;
 pub(crate) mod strict;

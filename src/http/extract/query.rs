@@ -76,6 +76,12 @@ impl Query {
         }
     }
 
+    /// Parses an optional parameter as `true` or `false`.
+    pub(crate) fn flag(&self, name: &str) -> Result<Option<bool>, ApiError> {
+        let parse = |text: &str| text.parse().map_err(|_| invalid_parameter(name, text, "true or false"));
+        self.get(name).map(parse).transpose()
+    }
+
     /// Parses an optional parameter as a stream entry ID.
     pub(crate) fn entry_id(&self, name: &str) -> Result<Option<EntryId>, ApiError> {
         let Some(text) = self.get(name) else { return Ok(None) };

@@ -25,27 +25,34 @@ pub(crate) async fn read(request: HttpRequest, state: Data<AppState>) -> Result<
     let before = query.entry_id("before")?;
     let limit = query.limit()?;
     let streams = streams_of(&request);
-    let page = state.audit.read(list, before, if streams.is_limited() { MAX_LIMIT } else { limit }).await;
+    let with_dry_runs = query.flag("dryRuns")?.unwrap_or(true);
+    let hides_entries = streams.is_limited() || !with_dry_runs;
+    let page = state.audit.read(list, before, if hides_entries { MAX_LIMIT } else { limit }).await;
     let mut page = page.map_err(|error| {
         ApiError::new(CoordinatorError::store(&error).code, format!("failed to read the audit log: {error}"))
     })?;
     if streams.is_limited() {
-        filter(&mut page, &streams, limit);
+        filter(&mut page, &streams);
+    }
+    if !with_dry_runs {
+        page.entries.retain(|row| !row.entry.as_ref().is_some_and(|entry| entry.dry_run));
+    }
+    if page.entries.len() > limit {
+        page.entries.truncate(limit);
+        page.next = page.entries.last().map(|row| row.id);
     }
     Ok(json_response(HttpResponse::Ok(), &page))
 }
 
-/// Keeps the first `limit` entries that are known to concern an allowed stream.
-fn filter(page: &mut AuditResponse, streams: &Streams, limit: usize) {
+/// Keeps the entries that are known to concern an allowed stream.
+fn filter(page: &mut AuditResponse, streams: &Streams) {
     let is_allowed = |entry: &AuditEntry| {
         entry.path.starts_with("/coord/v1/streams/")
             && StreamPath::parse(&entry.path).is_ok_and(|path| streams.allows(&path.0))
     };
     page.entries.retain(|row| row.entry.as_ref().is_some_and(is_allowed));
-    if page.entries.len() > limit {
-        page.entries.truncate(limit);
-        page.next = page.entries.last().map(|row| row.id);
-    }
+    page.is_filtered = true;
+    page.dropped_refusals = None;
     for entry in page.entries.iter_mut().filter_map(|row| row.entry.as_mut()) {
         if entry.error_code == Some(ErrorCode::GroupKeyCollision) {
             entry.message = Some(KEY_COLLISION.to_owned());

@@ -38,6 +38,7 @@ pub(crate) async fn list(
         let list = coordinator.data().list_streams(include, limit).await;
         list.map(|mut list| {
             list.streams.iter_mut().for_each(|stream| coordinator.lag().complete_stream(stream));
+            list.memory = coordinator.memory().usage();
             list
         })
     });

@@ -3,6 +3,8 @@
 //! Keys and errors are message data. The entry of a selection therefore has only the names of its
 //! conditions, and no hash of the body.
 
+use std::time::Duration;
+
 use actix_web::dev::{ServiceRequest, ServiceResponse};
 use actix_web::http::StatusCode;
 use actix_web::web::Data;
@@ -10,10 +12,10 @@ use actix_web::{HttpMessage, HttpRequest, ResponseError};
 use ring::digest;
 use rsc_process::time::local_time;
 use rsc_protocol::ErrorCode;
-use rsc_protocol::audit::{AuditEntry, AuditOutcome};
+use rsc_protocol::audit::{AuditEntry, AuditOutcome, DROPPED_REFUSALS};
 use rsc_store::AuditList;
 use serde::Serialize;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::request_id::RequestId;
 use crate::auth::{Caller, Permission};
@@ -27,6 +29,9 @@ use crate::services::audit::AuditLog;
 const MAX_TEXT_CHARS: usize = 1_024;
 /// Holds three names of the maximum length with every byte encoded, so no valid path is truncated.
 const MAX_PATH_CHARS: usize = 5_000;
+
+/// The window of the rate limits, so that a flood of refusals adds one entry per window.
+const DROPPED_REFUSALS_INTERVAL: Duration = Duration::from_secs(60);
 
 const SELECTING_ACTIONS: &[&str] = &["skip", "retry", "redrive_dead_letters", "purge_dead_letters"];
 
@@ -43,7 +48,14 @@ struct Change {
 
 /// Adds the state before and after a change to the request's audit entry.
 pub(crate) fn record_change(request: &HttpRequest, before: impl Serialize, after: impl Serialize) {
-    let value = |value: Result<Value, _>| value.ok().filter(|value| !value.is_null());
+    let value = |value: serde_json::Result<Value>| {
+        let mut value = value.ok().filter(|value| !value.is_null())?;
+        // It can list every shard, and says nothing about the change.
+        if let Some(fields) = value.as_object_mut() {
+            fields.remove("confirmWith");
+        }
+        Some(value)
+    };
     let change =
         Change { before: value(serde_json::to_value(before)), after: value(serde_json::to_value(after)) };
     request.extensions_mut().insert(change);
@@ -118,9 +130,36 @@ impl AuditGuard {
         self.entry.as_ref().is_some_and(|entry| entry.dry_run)
     }
 
-    /// Ends without an entry.
-    pub(crate) fn discard(mut self) {
-        self.entry = None;
+    /// Ends a refusal beyond the rate limit. One later entry counts all of those.
+    pub(crate) fn count_as_dropped(mut self) {
+        let Some(entry) = self.entry.take() else { return };
+        let list = self.list();
+        if !self.state.audit.count_dropped(list) {
+            return;
+        }
+        let state = self.state.clone();
+        actix_rt::spawn(async move {
+            tokio::time::sleep(DROPPED_REFUSALS_INTERVAL).await;
+            let count = state.audit.take_dropped(list);
+            let summary = AuditEntry {
+                at: local_time(),
+                action: DROPPED_REFUSALS.to_owned(),
+                outcome: AuditOutcome::Refused,
+                after: Some(json!({"count": count})),
+                // The refusals can be those of many callers.
+                method: String::new(),
+                path: String::new(),
+                user: None,
+                roles: Vec::new(),
+                address: None,
+                requested_by: None,
+                reason: None,
+                dry_run: false,
+                body_sha256: None,
+                ..entry
+            };
+            state.audit.record(list, summary).await;
+        });
     }
 
     pub(crate) async fn finish_with_response(mut self, response: &ServiceResponse) {

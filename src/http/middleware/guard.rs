@@ -72,8 +72,11 @@ async fn run_mutation(
     let caller = match authorized {
         Ok(caller) => caller,
         Err(Denied { caller, error, should_audit }) => {
+            let audit = AuditGuard::start(action, &request, caller)?;
             if should_audit {
-                AuditGuard::start(action, &request, caller)?.finish_with_error(&error).await;
+                audit.finish_with_error(&error).await;
+            } else {
+                audit.count_as_dropped();
             }
             return Ok(request.error_response(error));
         }
@@ -88,7 +91,7 @@ async fn run_mutation(
         if denied.should_audit {
             audit.finish_with_error(&denied.error).await;
         } else {
-            audit.discard();
+            audit.count_as_dropped();
         }
         return Ok(request.error_response(denied.error));
     }

@@ -309,7 +309,7 @@ fn operation_doc(id: &str) -> Option<OperationDoc> {
         "offsets" => read("Get the length and consumer offsets of each shard", schema::<OffsetsResponse>),
         "messages" => read("List the messages of a shard", schema::<MessagesResponse>),
         SEARCH => read(
-            "Search for a key's messages and their states in the group, newest first",
+            "Search for a key's messages and their states in the group, or list the newest messages",
             schema::<SearchResponse>,
         ),
         "history" => read("List a group's history, newest first", schema::<HistoryResponse>),
@@ -361,11 +361,13 @@ fn in_query(route: &RouteSpec, name: &str) -> (&'static str, Value) {
             ("Oldest or newest first.", json!({"type": "string", "enum": ["asc", "desc"], "default": "asc"}))
         }
         "from" | "to" => (
-            "Range bound: a message ID, `(` plus an ID for an exclusive bound, or milliseconds.",
-            json!({"type": "string", "pattern": r"^(\(?[0-9]+-[0-9]+|[0-9]+)$"}),
+            "Range bound: an age such as `5m`, an ISO 8601 time with its offset, a message ID, `(` plus an ID \
+             for an exclusive bound, or milliseconds.",
+            text,
         ),
+        "dryRuns" => ("Whether to return dry runs too.", json!({"type": "boolean", "default": true})),
         "key" if route.name == "pending" => ("Return the status of this key instead of the list.", text),
-        "key" => ("The `rsc-key` to search for. Either this or `keyBase64` is required.", text),
+        "key" => ("The `rsc-key` to search for. Without a key, the newest messages are returned.", text),
         "keyBase64" => ("Like `key`, in standard base64 with padding, for a key that is not UTF-8.", text),
         "states" => (
             "Whether to report what became of each message in the group.",

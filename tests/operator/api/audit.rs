@@ -195,6 +195,18 @@ async fn limits_audited_denials() {
     // Per caller: the quota of five, plus the first denial over it.
     assert_eq!(application_users(&daemon).await, Value::Array(vec![Value::Null; 6]));
     assert_eq!(entries(&api).await.len(), 6);
+    assert_eq!(trail(&api).await.dropped_refusals, Some(14));
+}
+
+#[tokio::test]
+async fn command_hides_dry_runs_unless_asked() {
+    let daemon = Daemon::memory().start();
+    let cli = rsc_testkit::Cli::for_daemon(&daemon);
+    cli.run(&["create", "orders"]).await.expect_success();
+    cli.run(&["delete-stream", "orders", "--dry-run"]).await.expect_success();
+    let newest = cli.run(&["audit", "--limit", "1"]).await.expect_success().stdout;
+    assert!(newest.contains("create_stream") && !newest.contains("PLANNED"), "{newest}");
+    assert!(cli.run(&["audit", "--dry-runs"]).await.expect_success().stdout.contains("PLANNED"));
 }
 
 #[tokio::test]

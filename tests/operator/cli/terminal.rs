@@ -213,6 +213,24 @@ async fn declined_confirmation_changes_nothing() {
     assert!(status.success() && !shown.contains("[y/N]"), "{shown}");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn outdated_plan_is_replaced_and_confirmed_again() {
+    let redis = RedisServer::start();
+    let daemon = Daemon::redis(&redis).start();
+    let stream = Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
+    let arguments = ["delete-stream", "orders", "--delete-data", "--reason", "r"];
+    let cli = Cli::for_daemon(&daemon);
+    let mut prompt = PtyCommand::run(&cli, &arguments, 200);
+    prompt.wait_for("continue? [y/N]");
+    redis.exec(&["XADD", &stream.key(0), "*", "a", "b"]);
+    prompt.type_in("y\n");
+    prompt.wait_for("it is still being written");
+    assert!(prompt.shown.contains("including 1 message") && redis.exists(&stream.key(0)), "{}", prompt.shown);
+    prompt.type_in("y\n");
+    let (shown, status) = prompt.end();
+    assert!(status.success() && !redis.exists(&stream.key(0)), "{shown}");
+}
+
 /// The running migration might complete before the request is sent.
 #[tokio::test(flavor = "multi_thread")]
 async fn scale_prompts_despite_predicted_conflict() {

@@ -275,3 +275,47 @@ async fn accepts_requests_for_an_owner_that_has_yet_to_report() {
     }
     assert_eq!(fixture.requests(0).split(' ').count(), 2);
 }
+
+#[tokio::test]
+async fn key_that_is_held_behind_its_own_failure_counts_once() {
+    let fixture = Fixture::new(2).await;
+    let _owner = fixture.add_owner().await;
+    fixture.stream.scale(3).await;
+    fixture.redis.exec(&["XADD", "orders:1", "2-0", "rsc-key", "a"]);
+    fixture.redis.exec(&["XREADGROUP", "GROUP", "g", "m", "STREAMS", "orders:1", ">"]);
+    for (shard, id, state, held) in [(0, "1-1", "FAILING", 0), (1, "2-0", "HELD", 1)] {
+        let row = json!({"id": id, "state": state, "key": "a", "attempts": 1, "queueLength": 1});
+        let report = json!({"memberId": "m", "blockedKeys": 1, "heldKeys": held, "keys": [row]});
+        fixture.set(shard, "report", &report.to_string());
+    }
+    let pending =
+        fixture.daemon.api().get("/coord/v1/monitoring/streams/orders/groups/g/pending").await.success();
+    assert_eq!((&pending["blockedKeys"], pending["keys"].as_array().unwrap().len()), (&json!(1), 2));
+}
+
+#[tokio::test]
+async fn backlog_skip_reports_what_was_done() {
+    let fixture = Fixture::new(1).await;
+    let _owner = fixture.add_owner().await;
+    fixture.set(
+        0,
+        "report",
+        &json!({"memberId": "m", "keyList": "COMPLETE", "areKeysRouted": true}).to_string(),
+    );
+    fixture.list(0, "1-1", "FAILING");
+    // The owner handles the first of the three messages after all, and dead-letters the others.
+    let owner = async {
+        wait_until("the request is stored", async || !fixture.requests(0).is_empty()).await;
+        for id in ["1-2", "1-3"] {
+            let header = ["rsc-stream", "orders:0", "rsc-id", id, "rsc-key", "a"];
+            fixture.redis.exec(&[&["XADD", "orders:g:dlq", "*"][..], &header[..]].concat());
+        }
+        fixture.set(0, "requests", "");
+    };
+    let (skip, ()) = tokio::join!(fixture.post("skip", json!({"key": "a", "backlog": true})), owner);
+    let backlog = skip.success()["backlog"].take();
+    assert_eq!((&backlog["waiting"], &backlog["skipped"]), (&json!(3), &json!(2)));
+
+    let plan = fixture.post("skip", json!({"key": "b", "backlog": true, "dryRun": true})).await.success();
+    assert_eq!((&plan["backlog"]["waiting"], &plan["warnings"]), (&json!(0), &json!([])));
+}

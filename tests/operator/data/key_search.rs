@@ -276,7 +276,7 @@ async fn follows_a_key_to_its_next_shard() {
 async fn rejects_invalid_searches() {
     let fixture = Fixture::new().await;
     for (query, expected) in
-        [("", "key is required"), ("key=k&cursor=x", "cursor"), ("key=k&states=1", "states")]
+        [("cursor=x", "without key"), ("key=k&cursor=x", "cursor"), ("key=k&states=1", "states")]
     {
         let response = fixture.daemon.api().get(&fixture.search_path(query)).await;
         assert!(response.expect_error(ErrorCode::InvalidRequest).contains(expected), "{query}");

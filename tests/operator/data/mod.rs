@@ -11,6 +11,7 @@ mod key_search;
 mod limits;
 mod mutex;
 mod pending;
+mod plans;
 mod removal;
 mod removed_shards;
 mod retention;

@@ -4,9 +4,10 @@
 
 use std::time::Duration;
 
-use rsc_group_core::{Command, StoreVersion, Tombstone, lifecycle};
+use rsc_group_core::{Command, StoreVersion, Tombstone, check_plan, lifecycle};
 use rsc_protocol::Timestamp;
 use rsc_protocol::admin::{DeleteGroupRequest, GroupResponse};
+use rsc_protocol::plan::PlanLimit;
 use rsc_store::confirmed;
 
 use super::context::{Txn, TxnOutcome};
@@ -95,8 +96,17 @@ async fn attempt(
         },
         Err(key) => plan_unusable(storage, txn, key, request.force, lock.now).await?,
     };
+    // Without usable metadata, the response has only what this instance happens to remember.
+    let readable = plan.expected.as_ref().map(|_| &plan.response);
+    let has_members = readable.is_some_and(|group| group.live_members > 0);
+    let facts = (readable.map(|group| group.created_at), request.from_redis);
+    let limit = PlanLimit { has_members, ..PlanLimit::of(&facts) };
     if request.dry_run {
-        return Ok(Deletion::Planned(plan.response));
+        let response = GroupResponse { confirm_with: Some(limit.into()), ..*plan.response };
+        return Ok(Deletion::Planned(Box::new(response)));
+    }
+    if let Err(error) = check_plan(request.plan.as_ref(), &limit, format!("group {}", txn.group)) {
+        return Ok(Deletion::Rejected(error.into()));
     }
     // The group's shards and dead letters outlive its metadata.
     let metadata = txn.state.cache.last_seen().map(|seen| &seen.group);

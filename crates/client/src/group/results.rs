@@ -70,8 +70,9 @@ pub struct Retried {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Skipped {
-    /// The number of messages, without one whose running call has succeeded instead. For a backlog, it is the
-    /// key's [`waiting`](KeyStatus::waiting), or `None` if they are not counted. They can then be many.
+    /// The number of messages, without one whose running call has succeeded instead. For a backlog whose
+    /// dead letters are not counted yet, or that is discarded, it is the key's [`waiting`](KeyStatus::waiting),
+    /// or `None` if they are not counted. They can then be many.
     pub count: Option<u64>,
     /// Whether the skip may cover more messages than `count`.
     pub is_lower_bound: bool,
@@ -97,10 +98,10 @@ impl Skipped {
             let shards: ShardSet = backlog.shards_without_owner.into_iter().collect();
             warnings.push(format!("the skip in {} waits for an owner", shards.describe()));
         }
-        // The dry run has fixed the end of the backlog, so its count applies.
+        // The dry run has fixed the end of the backlog, so its count applies until the real one is known.
         Skipped {
-            count: planned.waiting,
-            is_lower_bound: planned.is_lower_bound,
+            count: backlog.skipped.or(planned.waiting),
+            is_lower_bound: backlog.skipped.is_none() && planned.is_lower_bound,
             is_finished: backlog.is_finished,
             warnings,
         }

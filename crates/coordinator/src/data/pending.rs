@@ -51,7 +51,7 @@ pub(super) async fn resume(data: &Arc<DataOperations>, prefix: &str, token: Mute
         let reason = &stored.reason;
         tracing::info!(prefix, operation, requested_by, reason, "resuming interrupted operation");
         let result = match &stored.work {
-            PendingWork::Repair => repair::apply(&data.catalog, prefix, token.clone()).await.map(drop),
+            PendingWork::Repair => repair::apply(&data.catalog, prefix, token.clone(), None).await.map(drop),
             PendingWork::DeadLetters(change) => dead_letters::resume(data, prefix, &token, change).await,
         };
         let result = end(&data.storage, prefix, &token, &stored, result).await?;

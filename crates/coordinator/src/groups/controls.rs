@@ -6,11 +6,12 @@ use std::ops::RangeInclusive;
 use rsc_actors::CoordinatorSettings;
 use rsc_actors::error::{CoordinatorError, Result};
 use rsc_actors::storage::catalog::Presence;
-use rsc_group_core::{CommandError, ControlChange, ControlError, ShardSet};
+use rsc_group_core::{Command, CommandError, ControlChange, ControlError, ShardSet, check_plan};
 use rsc_protocol::controls::{
     CancelSeekRequest, Controls, ControlsResponse, Pause, PauseRequest, ResumeRequest, SeekImpact,
     SeekRequest, SettingsRequest,
 };
+use rsc_protocol::plan::{Confirmation, PlanLimit};
 use rsc_protocol::{GroupKey, Timestamp};
 
 use super::{GroupAdmin, seek_plan};
@@ -32,16 +33,16 @@ pub enum ControlRequest {
 }
 
 impl ControlRequest {
-    /// Validates the audit fields, which every variant has, and returns `dryRun`.
-    fn check_common_fields(&self) -> Result<bool> {
+    /// Validates the audit fields, which every variant has. Returns `dryRun` and the confirmed plan.
+    fn check_common_fields(&self) -> Result<(bool, Option<PlanLimit>)> {
         match self {
-            Self::Settings(SettingsRequest { requested_by, reason, dry_run, .. })
-            | Self::Pause(PauseRequest { requested_by, reason, dry_run, .. })
-            | Self::Resume(ResumeRequest { requested_by, reason, dry_run, .. })
-            | Self::Seek(SeekRequest { requested_by, reason, dry_run, .. })
-            | Self::CancelSeek(CancelSeekRequest { requested_by, reason, dry_run }) => {
+            Self::Settings(SettingsRequest { requested_by, reason, dry_run, plan, .. })
+            | Self::Pause(PauseRequest { requested_by, reason, dry_run, plan, .. })
+            | Self::Resume(ResumeRequest { requested_by, reason, dry_run, plan, .. })
+            | Self::Seek(SeekRequest { requested_by, reason, dry_run, plan, .. })
+            | Self::CancelSeek(CancelSeekRequest { requested_by, reason, dry_run, plan }) => {
                 check_request(requested_by, reason.as_deref())?;
-                Ok(*dry_run)
+                Ok((*dry_run, plan.clone().filter(|_| !dry_run)))
             }
         }
     }
@@ -62,7 +63,7 @@ from_body!(Seek(SeekRequest), CancelSeek(CancelSeekRequest));
 
 /// A validated change and its effect on the group as it was read.
 pub(crate) struct ControlPlan {
-    pub(crate) change: ControlChange,
+    pub(crate) command: Command,
     pub(crate) before: Controls,
     pub(crate) response: ControlsResponse,
     /// Whether it is a seek of all shards.
@@ -70,7 +71,7 @@ pub(crate) struct ControlPlan {
 }
 
 pub(crate) async fn plan(admin: &GroupAdmin, key: &GroupKey, request: ControlRequest) -> Result<ControlPlan> {
-    let dry_run = request.check_common_fields()?;
+    let (dry_run, confirmed) = request.check_common_fields()?;
     let settings = &admin.storage.settings;
     let (group, now) = match admin.catalog.presence(key).await? {
         Presence::Healthy { group, now, .. } => (*group, now),
@@ -90,10 +91,10 @@ pub(crate) async fn plan(admin: &GroupAdmin, key: &GroupKey, request: ControlReq
     let mut is_whole_stream = false;
     if let ControlChange::StartSeek(started) = &mut change {
         let streams = seek_plan::resolve(&admin.storage, key, started).await?;
-        let counted = seek_plan::impact(&admin.storage, key, started, &streams).await?;
-        if counted.skipped > 0 && !dry_run {
-            require_reason(&seek_reason, "the seek skips unprocessed messages")?;
+        if let Some(confirmed) = &confirmed {
+            seek_plan::keep_within(started, confirmed);
         }
+        let counted = seek_plan::impact(&admin.storage, key, started, &streams).await?;
         let prefix = key.stream_prefix();
         is_whole_stream = started.shards() == seekable;
         let history_complete_from =
@@ -101,11 +102,33 @@ pub(crate) async fn plan(admin: &GroupAdmin, key: &GroupKey, request: ControlReq
         impact = Some(SeekImpact { history_complete_from, ..counted });
         controls.seek = Some(started.clone());
     }
+    let command = Command::Control(Box::new(change));
+    let mut limit = command.plan_limit(&group);
+    let mut to = None;
+    if let Some((seek, impact)) = controls.seek.as_ref().zip(impact) {
+        // A plan that says "at least" sets no limit.
+        let is_unbounded = dry_run && impact.is_at_least && impact.skipped > 0;
+        limit = limit.up_to(seek.cursors.clone());
+        limit.max_messages = (!is_unbounded).then_some(impact.skipped);
+        to = Some(seek.to);
+        // The actor checks the metadata again when it commits, but reads no shards.
+        check_plan(confirmed.as_ref(), &limit, format!("group {key}"))?;
+        if impact.skipped > 0 && !dry_run {
+            require_reason(&seek_reason, "the seek skips unprocessed messages")?;
+        }
+    }
     if dry_run {
         blocked::ensure_writable(&admin.health, std::slice::from_ref(&group)).await?;
     }
-    let response = ControlsResponse { dry_run, impact, ..response(settings, controls) };
-    Ok(ControlPlan { change, before: group.controls, response, is_whole_stream })
+    let confirm_with =
+        dry_run.then(|| Box::new(Confirmation { plan: Some(limit), to, ..Confirmation::default() }));
+    let response = ControlsResponse { dry_run, impact, confirm_with, ..response(settings, controls) };
+    Ok(ControlPlan {
+        command: command.limited_to(confirmed),
+        before: group.controls,
+        response,
+        is_whole_stream,
+    })
 }
 
 fn to_change(
@@ -144,7 +167,7 @@ fn to_change(
                 let cause = ControlError::UnknownShards(unknown);
                 return Err(CommandError::Control { group: group.clone(), cause }.into());
             }
-            ControlChange::StartSeek(seek_plan::unresolved(to, &shards))
+            ControlChange::StartSeek(seek_plan::unresolved(to.resolve(now), &shards))
         }
         ControlRequest::CancelSeek(_) => ControlChange::CancelSeek,
     })
@@ -190,5 +213,6 @@ pub(crate) fn response(settings: &CoordinatorSettings, controls: Controls) -> Co
         heartbeat_interval_ms: timing.heartbeat_interval_ms,
         controls,
         impact: None,
+        confirm_with: None,
     }
 }

@@ -74,7 +74,12 @@ pub(crate) struct CreatePlan {
 
 impl CreatePlan {
     /// Validates a request to create a stream and its initial groups.
-    pub(crate) fn stream(storage: &Storage, prefix: &str, request: CreateStreamRequest) -> Result<Self> {
+    pub(crate) fn stream(
+        storage: &Storage,
+        prefix: &str,
+        request: CreateStreamRequest,
+        start_position: Option<Position>,
+    ) -> Result<Self> {
         check_stream_prefix(prefix).map_err(CoordinatorError::from_validation)?;
         check_request(&request.requested_by, request.reason.as_deref())?;
         let shard_count = check_shard_count(storage, request.initial_shard_count)?;
@@ -104,7 +109,7 @@ impl CreatePlan {
             groups,
             shard_count,
             timing: own_timing(storage, request.member_lease_ttl_ms, request.rebalance_timeout_ms)?,
-            start_position: request.start_position,
+            start_position,
             new_stream: true,
             requested_by: request.requested_by,
             reason: request.reason,
@@ -113,7 +118,12 @@ impl CreatePlan {
     }
 
     /// Validates a request to create one group.
-    pub(crate) fn group(storage: &Storage, group: &GroupKey, request: CreateGroupRequest) -> Result<Self> {
+    pub(crate) fn group(
+        storage: &Storage,
+        group: &GroupKey,
+        request: CreateGroupRequest,
+        start_position: Option<Position>,
+    ) -> Result<Self> {
         group.check_addressable().map_err(CoordinatorError::from_validation)?;
         check_request(&request.requested_by, request.reason.as_deref())?;
         let shard_count = check_shard_count(storage, request.initial_shard_count)?;
@@ -122,7 +132,7 @@ impl CreatePlan {
             groups: vec![group.clone()],
             shard_count,
             timing: own_timing(storage, request.member_lease_ttl_ms, request.rebalance_timeout_ms)?,
-            start_position: request.start_position,
+            start_position,
             new_stream: false,
             requested_by: request.requested_by,
             reason: request.reason,

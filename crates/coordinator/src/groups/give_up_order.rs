@@ -6,6 +6,7 @@
 use rsc_actors::error::{CoordinatorError, Result};
 use rsc_group_core::WatermarkRaise;
 use rsc_protocol::ordering::{GiveUpOrderRequest, GiveUpOrderResponse};
+use rsc_protocol::plan::Confirmation;
 use rsc_protocol::{ErrorCode, GroupKey};
 
 use super::GroupAdmin;
@@ -44,6 +45,9 @@ pub(crate) async fn plan(
         epoch,
         has_later_resize: epoch < ordering.layout.epoch,
         overtaken: status.waiting_for,
+        confirm_with: request
+            .dry_run
+            .then(|| Box::new(Confirmation { epoch: Some(epoch), ..Confirmation::default() })),
     };
     Ok((WatermarkRaise { is_override: true, ..ordering.raise_to(epoch) }, response))
 }

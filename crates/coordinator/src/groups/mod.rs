@@ -19,8 +19,10 @@ use rsc_protocol::admin::{
     CreateGroupRequest, CreateStreamRequest, CreateStreamResponse, DeleteGroupRequest, EvictRequest,
     EvictResponse, GroupResponse,
 };
-use rsc_protocol::controls::{Controls, ControlsResponse};
+use rsc_protocol::controls::{Controls, ControlsResponse, Position};
 use rsc_protocol::ordering::{GiveUpOrderRequest, GiveUpOrderResponse};
+use rsc_protocol::plan::Confirmation;
+use rsc_protocol::requested_time::RequestedPosition;
 use rsc_protocol::{GroupKey, ShardRef};
 use rsc_store::Progress;
 
@@ -35,8 +37,8 @@ use crate::health::{Health, blocked};
 use crate::monitoring::lag::sampler::Sampler;
 use crate::query::streams::StreamReader;
 use crate::stream::groups::load_group;
-use crate::stream::history;
 use crate::stream::stream_lock::StreamLocks;
+use crate::stream::{history, positions};
 
 /// Creates, changes and deletes groups.
 ///
@@ -64,8 +66,8 @@ impl GroupAdmin {
         request: CreateStreamRequest,
     ) -> Result<CreateStreamResponse> {
         let dry_run = request.dry_run;
-        let start_position = request.start_position;
-        let plan = CreatePlan::stream(&self.storage, stream_prefix, request)?;
+        let start_position = self.resolve_start(stream_prefix, request.start_position).await?;
+        let plan = CreatePlan::stream(&self.storage, stream_prefix, request, start_position)?;
         let Created { groups, are_first_groups, retention } = create::create(self, plan).await?;
         let mut warnings =
             warnings::of_creation(&self.storage, &groups, are_first_groups, start_position).await;
@@ -78,6 +80,8 @@ impl GroupAdmin {
             retention,
             warnings,
             dry_run,
+            start_position,
+            confirm_with: confirm_start(dry_run, start_position),
         })
     }
 
@@ -91,14 +95,24 @@ impl GroupAdmin {
         request: CreateGroupRequest,
     ) -> Result<GroupResponse> {
         let dry_run = request.dry_run;
-        let start_position = request.start_position;
-        let plan = CreatePlan::group(&self.storage, group, request)?;
+        let start_position = self.resolve_start(group.stream_prefix(), request.start_position).await?;
+        let plan = CreatePlan::group(&self.storage, group, request, start_position)?;
         let Created { groups, are_first_groups, retention } = create::create(self, plan).await?;
         let mut warnings =
             warnings::of_creation(&self.storage, &groups, are_first_groups, start_position).await;
         warnings.extend(creation_warnings(&self.storage).await);
         let created = groups.first().ok_or_else(CoordinatorError::internal)?;
-        Ok(GroupResponse { dry_run, warnings, retention, ..created.response() })
+        let confirm_with = confirm_start(dry_run, start_position);
+        Ok(GroupResponse { dry_run, warnings, retention, start_position, confirm_with, ..created.response() })
+    }
+
+    async fn resolve_start(
+        &self,
+        prefix: &str,
+        start: Option<RequestedPosition>,
+    ) -> Result<Option<Position>> {
+        let Some(start) = start else { return Ok(None) };
+        Ok(Some(positions::resolve(&self.storage, prefix, start).await?))
     }
 
     /// Deletes a group and returns its final state. With `from_redis`, also removes its Redis consumer
@@ -147,17 +161,22 @@ impl GroupAdmin {
         request: EvictRequest,
     ) -> Result<EvictResponse> {
         check_request(&request.requested_by, Some(&request.reason))?;
-        if request.dry_run {
-            return self.preview_eviction(group, member_id).await;
-        }
         let command = Command::Evict { member_id: member_id.to_owned() };
-        match self.submit_admin(group, Request::Command(command)).await? {
+        if request.dry_run {
+            return self.preview_eviction(group, member_id, &command).await;
+        }
+        match self.submit_admin(group, Request::Command(command.limited_to(request.plan))).await? {
             Response::Evicted(evicted) => Ok(evict_response(group, member_id, &evicted)),
             _ => Err(CoordinatorError::internal()),
         }
     }
 
-    async fn preview_eviction(&self, key: &GroupKey, member_id: &str) -> Result<EvictResponse> {
+    async fn preview_eviction(
+        &self,
+        key: &GroupKey,
+        member_id: &str,
+        command: &Command,
+    ) -> Result<EvictResponse> {
         let group = load_group(&self.catalog, key).await?;
         blocked::ensure_writable(&self.health, std::slice::from_ref(&group)).await?;
         let evicted = Evicted::preview(&group, member_id)?;
@@ -167,6 +186,7 @@ impl GroupAdmin {
                 .map(|warning| format!("{}; {}", warning.message(&group), warning.hint()))
                 .collect(),
             dry_run: true,
+            confirm_with: Some(command.plan_limit(&group).into()),
             ..evict_response(key, member_id, &evicted)
         })
     }
@@ -190,10 +210,10 @@ impl GroupAdmin {
         group: &GroupKey,
         request: ControlRequest,
     ) -> Result<(Controls, ControlsResponse)> {
-        let ControlPlan { change, before, mut response, is_whole_stream } =
+        let ControlPlan { command, before, mut response, is_whole_stream } =
             controls::plan(self, group, request).await?;
         if !response.dry_run {
-            self.submit_admin(group, Request::Command(Command::Control(Box::new(change)))).await?;
+            self.submit_admin(group, Request::Command(command)).await?;
             if let Some((seek, impact)) = response.controls.seek.as_ref().zip(response.impact.as_mut()) {
                 let complete_from = history::of_stored_seek(&self.locks, group, seek, is_whole_stream).await;
                 impact.history_complete_from = impact.history_complete_from.max(complete_from);
@@ -230,6 +250,12 @@ impl GroupAdmin {
     }
 }
 
+/// A creation destroys nothing, so its plan only fixes the time that an age stands for.
+fn confirm_start(dry_run: bool, start_position: Option<Position>) -> Option<Box<Confirmation>> {
+    let is_needed = dry_run && start_position.is_some();
+    is_needed.then(|| Box::new(Confirmation { start_position, ..Confirmation::default() }))
+}
+
 fn evict_response(group: &GroupKey, member_id: &str, evicted: &Evicted) -> EvictResponse {
     EvictResponse {
         stream_prefix: group.stream_prefix().to_owned(),
@@ -241,5 +267,6 @@ fn evict_response(group: &GroupKey, member_id: &str, evicted: &Evicted) -> Evict
         remaining_members: Some(evicted.remaining_members),
         warnings: Vec::new(),
         dry_run: false,
+        confirm_with: None,
     }
 }

@@ -7,11 +7,12 @@ use rsc_actors::storage::seek::{self, CONCURRENT_COUNTS, COUNT_BUDGET, Streams};
 use rsc_group_core::{Group, ShardSet};
 use rsc_protocol::controls::{Position, Seek, SeekImpact};
 use rsc_protocol::monitoring::EntryId;
+use rsc_protocol::plan::PlanLimit;
 use rsc_protocol::{ErrorCode, GroupKey};
 use rsc_store::CountRange;
 use tokio::time::Instant;
 
-use crate::stream::layouts;
+use crate::stream::{layouts, positions};
 
 /// Returns the removed shards that still exist and have the group.
 pub(crate) async fn kept_shards(storage: &Storage, group: &Group) -> Result<ShardSet> {
@@ -37,10 +38,20 @@ pub(crate) async fn resolve(storage: &Storage, group: &GroupKey, seek: &mut Seek
     }
     let streams = seek::read_streams(storage, group, &seek.shards()).await?;
     reject_future(storage, group, seek.to, &streams).await?;
+    if let Some(id) = positions::small_id(seek.to) {
+        positions::check_small_id(id, streams.values().map(|stream| &**stream))?;
+    }
     for (shard, stream) in &streams {
         seek.cursors.insert(*shard, seek.to.cursor(stream.last_generated_id));
     }
     Ok(streams)
+}
+
+/// Moves the cursors of `seek` back to those of a `confirmed` plan, which later messages have passed.
+pub(crate) fn keep_within(seek: &mut Seek, confirmed: &PlanLimit) {
+    for (shard, last_id) in confirmed.last_id_by_shard() {
+        seek.cursors.entry(shard).and_modify(|cursor| *cursor = last_id.min(*cursor));
+    }
 }
 
 /// Rejects a position in the future, unless it is an ID that every shard has reached.
@@ -72,11 +83,16 @@ pub(crate) async fn impact(
         let old = seek::cursor_of(group, shard, streams)?;
         let Some(stream) = streams.get(&shard) else { continue };
         let between = CountRange { after: old.min(new), until: old.max(new), pending: false };
-        let ranges = if new < old { &mut replayed } else { &mut skipped };
-        ranges.push((shard, stream, between));
+        if new >= old {
+            skipped.push((shard, stream, between));
+        } else if seek.to != Position::Latest {
+            replayed.push((shard, stream, between));
+        }
         if stream.groups.iter().any(|view| view.pending > 0) {
-            // The seek drops the pending messages before the new cursor.
-            skipped.push((shard, stream, CountRange { after: EntryId::MIN, until: new, pending: true }));
+            // The seek drops the pending messages before the new cursor. Those that are delivered while
+            // we count are in `between` already.
+            let until = old.min(new);
+            skipped.push((shard, stream, CountRange { after: EntryId::MIN, until, pending: true }));
         }
     }
 

@@ -26,10 +26,10 @@ use std::sync::Arc;
 
 use parking_lot::RwLock;
 use rsc_protocol::GroupKey;
-use rsc_protocol::memory::{MemoryCondition, MemoryProblem};
+use rsc_protocol::memory::{MemoryCondition, MemoryProblem, NodeUsage};
 use rsc_protocol::monitoring::FieldText;
 use rsc_protocol::problems::{Problem, Severity};
-use rsc_store::NodeMemory;
+use rsc_store::{MemoryUsage, NodeMemory};
 
 use self::report::Report;
 
@@ -51,6 +51,19 @@ impl Memory {
     #[must_use]
     pub fn nodes(&self) -> BTreeMap<String, NodeMemory> {
         self.report().nodes.clone()
+    }
+
+    /// Like [`Self::nodes`], for the API. Leaves out the nodes that hide their figures.
+    #[must_use]
+    pub fn usage(&self) -> Vec<NodeUsage> {
+        let describe = |(node, memory): (String, NodeMemory)| match memory.usage {
+            MemoryUsage::Limited { used_bytes, max_bytes } => {
+                Some(NodeUsage { node, used_bytes, max_bytes: Some(max_bytes) })
+            }
+            MemoryUsage::Unlimited { used_bytes } => Some(NodeUsage { node, used_bytes, max_bytes: None }),
+            MemoryUsage::Hidden => None,
+        };
+        self.nodes().into_iter().filter_map(describe).collect()
     }
 
     /// Returns the problems of all nodes, with the streams that `includes` accepts.

@@ -60,17 +60,21 @@ impl KeyViews {
         stream::iter(shards).map(read_shard).buffered(MAX_IN_FLIGHT).try_collect().await.map(KeyViews)
     }
 
+    /// Returns whether the owners report that every key is in the shard that its hash selects.
+    pub(crate) fn are_keys_routed(&self) -> bool {
+        let mut reports = self.0.values().filter_map(|(view, _)| view.report.as_ref()).peekable();
+        reports.peek().is_some() && reports.all(|report| report.are_keys_routed)
+    }
+
     /// Returns the shards that can have messages of the key.
     pub(crate) fn shards_of_key(&self, group: &Group, key: &FieldText) -> ShardSet {
-        let mut reports = self.0.values().filter_map(|(view, _)| view.report.as_ref()).peekable();
-        let are_keys_routed = reports.peek().is_some() && reports.all(|report| report.are_keys_routed);
         // During a correction, Redis may have lost a resize.
         let has_several_layouts = group.ordering.is_waiting()
             || group.active_migration().is_some()
             || group.metadata_correction.is_some();
         // A stream without shards routes no key, but a seek can replay its removed ones.
         let routed = shard_of(key.as_ref(), group.shard_count);
-        if !are_keys_routed || has_several_layouts || routed.is_none() {
+        if !self.are_keys_routed() || has_several_layouts || routed.is_none() {
             return self.0.keys().copied().collect();
         }
         let may_have_key = |shard: u32, view: &KeyView| {

@@ -8,6 +8,7 @@ pub(crate) mod group;
 pub(crate) mod health;
 pub(crate) mod key_status;
 mod last_reads;
+mod latest;
 pub(crate) mod list;
 pub(crate) mod lookup;
 mod ordering;

@@ -1,7 +1,7 @@
 //! Lists a group's blocked and busiest keys (protocol: "Blocked keys").
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -88,7 +88,18 @@ pub(super) async fn list(
     for row in &mut all.keys {
         row.is_held = is_held(group, row);
     }
+    all.blocked_keys = all.blocked_keys.saturating_add(count_only_held(&all.keys));
     Ok(all)
+}
+
+/// Counts the held keys that are not counted already for their older messages in another shard.
+fn count_only_held(rows: &[PendingKey]) -> u64 {
+    let keys_in = |is_wanted: fn(KeyState) -> bool| -> HashSet<&FieldText> {
+        rows.iter().filter(|row| is_wanted(row.state)).filter_map(|row| row.key.as_ref()).collect()
+    };
+    let held = keys_in(|state| state == KeyState::Held);
+    let counted = keys_in(|state| !matches!(state, KeyState::Held | KeyState::Busy | KeyState::Unknown));
+    held.difference(&counted).count() as u64
 }
 
 fn is_held(group: &Group, row: &PendingKey) -> bool {
@@ -168,8 +179,13 @@ async fn list_shard(
     };
     let mut blocked_keys = 0;
     if is_current {
-        let finished = (reported.len() - keys.len()) as u64;
-        blocked_keys = report.blocked_keys.saturating_sub(finished).min(count);
+        // Held keys are counted once all shards are known.
+        let is_finished = |row: &&KeyReport| {
+            !matches!(row.state, KeyState::Held | KeyState::Busy) && !entries.contains_key(&row.id)
+        };
+        let finished = reported.values().filter(is_finished).count() as u64;
+        blocked_keys =
+            report.blocked_keys.saturating_sub(report.held_keys).saturating_sub(finished).min(count);
     }
 
     // The records know better than any report, which may be older than they are.

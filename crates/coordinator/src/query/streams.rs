@@ -12,6 +12,7 @@ use rsc_actors::error::{CoordinatorError, Result};
 use rsc_actors::storage::Storage;
 use rsc_actors::storage::catalog::{Catalog, Presence};
 use rsc_group_core::{Group, ShardSet};
+use rsc_protocol::controls::Position;
 use rsc_protocol::key_operations::KeyStatus;
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::monitoring::{
@@ -19,6 +20,7 @@ use rsc_protocol::monitoring::{
 };
 use rsc_protocol::ordering::OrderStatus;
 use rsc_protocol::pending::PendingResponse;
+use rsc_protocol::requested_time::RequestedPosition;
 use rsc_protocol::search::SearchResponse;
 use rsc_protocol::{ErrorCode, GroupKey, MetadataVersion};
 use rsc_store::{HistoryPage, MessagePage, MessageRange, MessageStore, ShardView, StoreError};
@@ -26,10 +28,11 @@ use tokio::sync::Semaphore;
 
 use super::pending::{self, MessageKeys};
 use super::search::{SavedNotes, Search, SearchQuery};
-use super::{condition, key_status, ordering, views};
+use super::{condition, key_status, latest, ordering, views};
 use crate::metrics;
 use crate::stream::groups::{load_group, load_stream_groups};
 use crate::stream::managed_keys::{self, ManagedKeys};
+use crate::stream::positions;
 
 /// Limits the Redis time of pages and of the views that ask every shard, taken together. Requests
 /// that share a cached result take one permit.
@@ -245,6 +248,44 @@ impl StreamReader {
             .map(Arc::unwrap_or_clone)
     }
 
+    /// Returns up to `limit` of the newest messages of all shards, from `lowest` to `highest`.
+    ///
+    /// # Errors
+    /// Same as [`Self::offsets`].
+    pub async fn latest_messages(
+        &self,
+        key: &GroupKey,
+        lowest: EntryId,
+        highest: EntryId,
+        limit: usize,
+    ) -> Result<SearchResponse> {
+        let messages = self.storage.messages()?;
+        let group = load_group(&self.catalog, key).await?;
+        let views = self.shard_views(messages, &group).await?;
+        let range = MessageRange { lowest, highest, newest_first: true, limit };
+        let list = latest::list(messages, key.stream_prefix(), &views, range);
+        self.limited("messages", key, list).await.map(Arc::unwrap_or_clone)
+    }
+
+    /// Resolves one end of a range of messages (protocol: "Times in requests").
+    ///
+    /// # Errors
+    /// Same as [`Self::offsets`], plus `INVALID_REQUEST` for an ID that cannot be one of this stream.
+    pub async fn resolve(&self, key: &GroupKey, position: RequestedPosition) -> Result<Position> {
+        let position = positions::resolve(&self.storage, key.stream_prefix(), position).await?;
+        if let Some(id) = positions::small_id(position) {
+            let messages = self.storage.messages()?;
+            let group = load_group(&self.catalog, key).await?;
+            let views = self.limited("offsets", key, inspect_shards(&self.storage, messages, &group)).await?;
+            let shards = views.values().filter_map(|view| match view {
+                ShardView::Stream(stream) => Some(&**stream),
+                ShardView::Absent | ShardView::OtherType { .. } => None,
+            });
+            positions::check_small_id(id, shards)?;
+        }
+        Ok(position)
+    }
+
     /// Returns up to `limit` history entries older than `before`, newest first.
     ///
     /// Works even if the group's metadata is missing or corrupt.
@@ -361,6 +402,8 @@ fn messages_response(key: &GroupKey, query: &MessagesQuery, page: &MessagePage) 
         order: query.order,
         messages: page.messages.iter().map(to_api_message).collect(),
         next: last.map(|message| format!("({}", message.id)),
+        from_time: None,
+        to_time: None,
     }
 }
 

@@ -7,6 +7,7 @@ pub(crate) mod history;
 pub(crate) mod layouts;
 pub(crate) mod managed_keys;
 pub(crate) mod newest_messages;
+pub(crate) mod positions;
 pub(crate) mod samples;
 pub(crate) mod stream_lock;
 pub(crate) mod unlock;

@@ -209,6 +209,7 @@ pub(crate) fn delete_request(force: bool) -> DeleteGroupRequest {
         reason: "a test".into(),
         force,
         from_redis: false,
+        plan: None,
         dry_run: false,
     }
 }
@@ -259,6 +260,7 @@ pub(crate) fn scale_request(count: i64) -> ScaleRequest {
         deprecated_after: None,
         retire: None,
         reject_if_blocked: false,
+        plan: None,
         dry_run: false,
     }
 }

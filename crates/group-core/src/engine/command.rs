@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use rsc_protocol::admin::MemberState;
+use rsc_protocol::plan::PlanLimit;
 use rsc_protocol::{HeartbeatRequest, HeartbeatResponse, MetadataVersion, ShardSet, Status, Timestamp};
 
 use super::error::CommandError;
@@ -52,6 +53,13 @@ pub enum Command {
     },
     /// Changes the group's timing, pauses or seek.
     Control(Box<ControlChange>),
+    /// Applies an eviction or a control only if the group is still as its plan has shown.
+    Confirmed {
+        /// The plan that the operator has confirmed.
+        plan: Box<PlanLimit>,
+        /// The command.
+        command: Box<Command>,
+    },
     /// Lets the group process the messages of later layouts.
     RaiseWatermark(Box<WatermarkRaise>),
     /// Applies one migration step.

@@ -35,6 +35,8 @@ pub enum CommandError {
     Step { group: GroupKey, resharding_id: String, step: &'static str, cause: Box<StepError> },
     #[error("cannot change group {group}: {cause}")]
     Control { group: GroupKey, cause: ControlError },
+    #[error("{subject} {change} since the plan, so nothing was changed")]
+    PlanOutdated { subject: String, change: &'static str },
 }
 
 /// The reason why a group's controls cannot be changed.
@@ -109,6 +111,7 @@ impl CommandError {
         match self {
             Self::GroupFull { .. } | Self::MembersTooLarge { .. } => ErrorCode::GroupMaxSizeReached,
             Self::MemberNotFound { .. } => ErrorCode::NotFound,
+            Self::PlanOutdated { .. } => ErrorCode::PlanOutdated,
             Self::EvictDuringCorrection { .. } | Self::DeleteDuringCorrection { .. } => {
                 ErrorCode::MetadataSyncInProgress
             }
@@ -145,6 +148,7 @@ impl CommandError {
                 "use shorter member IDs and names, or raise coordination.max-members-per-group"
             }
             Self::MemberNotFound { .. } => "check the group's members",
+            Self::PlanOutdated { .. } => "check the new plan",
             Self::EvictDuringCorrection { .. } | Self::DeleteDuringCorrection { .. } => {
                 "try again after its members have synchronised"
             }

@@ -25,6 +25,7 @@ mod membership;
 mod migration;
 mod ordering;
 mod ownership;
+pub(crate) mod plan;
 mod reconcile;
 pub(crate) mod response;
 mod txn;
@@ -97,6 +98,12 @@ fn apply(txn: &mut GroupTxn<'_>, command: &Command) -> Outcome {
             if let Err(error) = controls::apply(txn, change) {
                 return Outcome::Ready(Reply::Rejected(error));
             }
+        }
+        Command::Confirmed { plan, command } => {
+            return match plan::check(txn, plan, command) {
+                Ok(()) => apply(txn, command),
+                Err(error) => Outcome::Ready(Reply::Rejected(error)),
+            };
         }
         Command::RaiseWatermark(raise) => {
             if let Err(error) = ordering::raise_watermark(txn, raise) {

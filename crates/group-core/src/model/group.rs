@@ -288,6 +288,8 @@ impl Group {
             problems: Vec::new(),
             retention: None,
             removal: None,
+            start_position: None,
+            confirm_with: None,
             dry_run: false,
             created_at: self.created_at,
             updated_at: self.updated_at,

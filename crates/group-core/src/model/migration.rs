@@ -302,6 +302,7 @@ impl Migration {
             can_be_rolled_back: !self.is_irreversible(),
             warnings: Vec::new(),
             dry_run: false,
+            confirm_with: None,
         }
     }
 

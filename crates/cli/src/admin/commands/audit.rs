@@ -1,8 +1,8 @@
 //! `rsc audit`.
 
 use clap::Args;
-use rsc_protocol::audit::{AuditEntry, AuditOutcome, AuditResponse, AuditSink};
-use rsc_protocol::pluralize;
+use rsc_protocol::audit::{AuditEntry, AuditOutcome, AuditResponse, AuditSink, DROPPED_REFUSALS};
+use rsc_protocol::{ErrorCode, pluralize};
 use serde_json::json;
 
 use crate::admin::api::client::Client;
@@ -16,17 +16,17 @@ use crate::admin::output::table::TableBuilder;
 pub struct AuditArguments {
     #[command(flatten)]
     pub(crate) page: PageArguments,
+    /// Also show dry runs; JSON output always has them
+    #[arg(long)]
+    dry_runs: bool,
     #[command(flatten)]
     pub(crate) common: CommonArguments,
 }
 
 /// Shows a page of each list, so that busy applications do not hide the operators' entries.
 pub(crate) async fn audit(client: &Client, screen: &Screen, arguments: &AuditArguments) -> CommandResult {
-    let path = ["monitoring", "audit"];
-    let mut query = arguments.page.query();
-    let operators: AuditResponse = client.get(&path, &query).await?.value;
-    query.push(("list", "applications".to_owned()));
-    let applications: AuditResponse = client.get(&path, &query).await?.value;
+    let operators = read_page(client, screen, arguments, "operators").await?;
+    let applications = read_page(client, screen, arguments, "applications").await?;
     if screen.is_json() {
         let mut document = json!(operators);
         document["applications"] = json!(applications);
@@ -37,24 +37,61 @@ pub(crate) async fn audit(client: &Client, screen: &Screen, arguments: &AuditArg
             "showing recent entries of this instance only (audit.sink is log); see the logs for the rest",
         )?;
     }
-    if applications.entries.is_empty() && applications.next.is_none() {
-        return print_page(screen, &operators);
+    if applications.entries.is_empty()
+        && applications.next.is_none()
+        && applications.dropped_refusals.is_none()
+    {
+        return print_page(screen, arguments, &operators);
     }
     screen.print("Operators:")?;
-    print_page(screen, &operators)?;
+    print_page(screen, arguments, &operators)?;
     screen.print("\nApplications and unauthenticated callers:")?;
-    print_page(screen, &applications)
+    print_page(screen, arguments, &applications)
 }
 
-fn print_page(screen: &Screen, page: &AuditResponse) -> CommandResult {
-    print_entries(screen, page)?;
+async fn read_page(
+    client: &Client,
+    screen: &Screen,
+    arguments: &AuditArguments,
+    list: &str,
+) -> CommandResult<AuditResponse> {
+    let path = ["monitoring", "audit"];
+    let mut query = arguments.page.query();
+    query.push(("list", list.to_owned()));
+    if arguments.dry_runs || screen.is_json() {
+        return Ok(client.get(&path, &query).await?.value);
+    }
+    let filtered = [query.as_slice(), &[("dryRuns", "false".to_owned())]].concat();
+    match client.get(&path, &filtered).await {
+        // Version 0.10 does not know the parameter.
+        Err(error) if error.code == Some(ErrorCode::InvalidRequest) => {
+            let mut page: AuditResponse = client.get(&path, &query).await?.value;
+            page.entries.retain(|row| !row.entry.as_ref().is_some_and(|entry| entry.dry_run));
+            Ok(page)
+        }
+        result => Ok(result?.value),
+    }
+}
+
+fn print_page(screen: &Screen, arguments: &AuditArguments, page: &AuditResponse) -> CommandResult {
+    if let Some(count) = page.dropped_refusals {
+        screen.print(&format!(
+            "{} beyond the rate limit, not listed yet",
+            pluralize(count, "recent refusal")
+        ))?;
+    }
+    if page.entries.is_empty() {
+        let scope = if page.is_filtered { " for your streams" } else { "" };
+        let extent = if page.next.is_some() { " on this page" } else { "" };
+        let hidden = if arguments.dry_runs { "" } else { "; to include dry runs, add --dry-runs" };
+        screen.print(&format!("no entries{scope}{extent}{hidden}"))?;
+    } else {
+        print_entries(screen, page)?;
+    }
     page.next.map_or(Ok(()), |next| screen.print(&format!("next page: --before {next}")))
 }
 
 fn print_entries(screen: &Screen, page: &AuditResponse) -> CommandResult {
-    if page.entries.is_empty() {
-        return screen.print("no entries");
-    }
     let names = ["TIME", "USER", "ACTION", "OUTCOME", "ERROR", "REQUESTER", "REASON", "ID", "TARGET"];
     let mut table = TableBuilder::new(screen, &names).wrappable(&["REASON", "TARGET"]);
     for row in &page.entries {
@@ -104,14 +141,22 @@ fn subject(path: &str) -> String {
 
 /// Describes the messages of a retry, skip, redrive or purge, as a suffix for its subject.
 fn affected_messages(entry: &AuditEntry) -> Option<String> {
+    if entry.action == DROPPED_REFUSALS {
+        let count = pluralize(entry.after.as_ref()?["count"].as_u64()?, "refusal");
+        return Some(format!("{count} beyond the rate limit, not listed"));
+    }
     let requested = entry.before.clone().unwrap_or_default();
     if let Some((id, shard)) = requested["id"].as_str().zip(requested["shardIndex"].as_u64()) {
         return Some(format!(": message {id} in shard {shard}"));
     }
     if requested["backlog"] == true {
         let action = if requested["discard"] == true { "discard" } else { "dead-letter" };
-        let is_uncounted = entry.after.as_ref().is_some_and(|backlog| backlog["isLowerBound"] == true);
-        let size = if is_uncounted { " (its size is unknown, and can be large)" } else { "" };
+        let backlog = entry.after.clone().unwrap_or_default();
+        let size = match backlog["skipped"].as_u64() {
+            Some(skipped) => format!(" ({})", pluralize(skipped, "message")),
+            None if backlog["isLowerBound"] == true => " (its size is unknown, and can be large)".to_owned(),
+            None => String::new(),
+        };
         let cancel = if requested["cancel"] == true { ", and cancel its call" } else { "" };
         return Some(format!(": {action} the backlog of a key{size}{cancel}"));
     }

@@ -155,14 +155,16 @@ pub(crate) async fn roll_back(
     };
     let path = ["streams", stream, "groups", group, "migrations", id, "rollback"];
     let body = json!({"rejectIfBlocked": arguments.force.rejects_if_blocked()});
-    let mut mutation = Mutation { method: Method::POST, path: &path, body };
+    let mutation = Mutation { method: Method::POST, path: &path, body };
     if !arguments.wait.is_requested() {
         return mutation.run(client, screen, &arguments.change, describe).await;
     }
-    mutation.confirm(client, screen, &arguments.change, describe).await?;
     // Once the rollback has started, only the waiter may make requests: it outlasts a coordinator's restart.
     let groups = client.group_names(stream).await?;
-    let response = mutation.request::<MigrationResponse>(client, &arguments.change, false).await?;
+    let change = &arguments.change;
+    let review = |plan: MigrationResponse| Ok(describe(plan));
+    let response =
+        mutation.apply::<_, MigrationResponse>(client, change, change.needs_confirmation(), review).await?;
     print_warnings(&response.value.warnings);
     let waiter = ResizeWaiter::for_rollback(client, &arguments.wait, response.value, groups);
     waiter.wait(screen, &response.text).await

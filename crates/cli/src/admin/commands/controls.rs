@@ -8,18 +8,18 @@ use rsc_protocol::controls::{ControlsResponse, Position, Seek, SeekImpact};
 use rsc_protocol::diagnostics::{Assignments, ShardState};
 use rsc_protocol::pluralize;
 use rsc_protocol::problems::ProblemKind;
+use rsc_protocol::requested_time::RequestedPosition;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use super::mutation::{Mutation, print_warnings};
+use super::mutation::{Mutation, Outcome, print_warnings};
 use super::outage::OutageTolerance;
 use crate::admin::api::client::{Client, ResponseBody, monitoring_path};
 use crate::admin::args::{ChangeArguments, CommonArguments, GroupArguments};
 use crate::admin::error::{CommandError, CommandResult};
 use crate::admin::output::format::{at_least, escaped};
 use crate::admin::output::screen::Screen;
-use crate::admin::prompt::confirm;
-use crate::admin::times::{parse_millis, parse_position};
+use crate::admin::times::{fix_position, parse_millis, parse_position};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How often a waiting command looks for a retained job, which reads every shard of the seek.
@@ -98,7 +98,7 @@ pub struct SeekArguments {
     /// 2026-01-31T12:00:00Z, or an ID
     #[arg(long, value_name = "POSITION", value_parser = parse_position)]
     #[arg(required_unless_present = "cancel")]
-    to: Option<Position>,
+    to: Option<RequestedPosition>,
     #[command(flatten)]
     only: ShardArguments,
     /// Cancel the running seek; cursors that it has already moved stay there
@@ -120,7 +120,7 @@ impl ControlArguments {
         ["streams", &self.group.stream, "groups", &self.group.group, action]
     }
 
-    /// Sends `body` with the audit fields. `--dry-run` overrides the `dryRun` of the body.
+    /// Sends `body` with the audit fields.
     async fn send(
         &self,
         client: &Client,
@@ -128,9 +128,8 @@ impl ControlArguments {
         action: &str,
         body: Value,
     ) -> CommandResult<ResponseBody<ControlsResponse>> {
-        let dry_run = self.change.dry_run || body["dryRun"] == true;
         let path = self.path(action);
-        Mutation { method, path: &path, body }.request(client, &self.change, dry_run).await
+        Mutation { method, path: &path, body }.request(client, &self.change, self.change.dry_run).await
     }
 }
 
@@ -233,41 +232,44 @@ fn seek_warnings(response: &ControlsResponse) -> Vec<String> {
     warnings
 }
 
-/// Asks before a seek. Without a terminal, rejects one that may have been meant as a replay, but skips.
-async fn confirm_seek(client: &Client, arguments: &SeekArguments, dry_run: Value) -> CommandResult {
-    let control = &arguments.control;
-    let can_ask = control.change.needs_confirmation();
-    if !can_ask && !matches!(arguments.to, Some(Position::Time(_) | Position::Id(_))) {
-        return Ok(());
+/// Describes a seek for the prompt. Without a terminal, rejects one that skips messages.
+fn review_seek(change: &ChangeArguments, plan: &ControlsResponse) -> CommandResult<Outcome> {
+    let can_ask = change.needs_confirmation();
+    if plan.impact.is_some_and(|impact| impact.skipped > 0) {
+        change.require_reason(&describe_seek(plan))?;
+        if !can_ask {
+            let error = CommandError::usage(format!("{}; nothing was changed", describe_seek(plan)));
+            return Err(error
+                .with_hint("the group has not processed the skipped messages; to give them up, add --yes"));
+        }
     }
-    let plan = control.send(client, Method::POST, "seek", dry_run).await?.value;
-    let skips_messages = plan.impact.is_some_and(|impact| impact.skipped > 0);
-    if skips_messages {
-        control.change.require_reason(&describe_seek(&plan))?;
-    }
-    if can_ask {
-        let warnings = seek_warnings(&plan).into_iter().map(|warning| format!("warning: {warning}"));
-        return confirm(&Vec::from_iter([describe_seek(&plan)].into_iter().chain(warnings)));
-    }
-    if skips_messages {
-        let error = CommandError::usage(format!("{}; nothing was changed", describe_seek(&plan)));
-        return Err(
-            error.with_hint("the group has not processed the skipped messages; to give them up, add --yes")
-        );
-    }
-    Ok(())
+    let mut lines = vec![describe_seek(plan)];
+    lines.extend(seek_warnings(plan).into_iter().map(|warning| format!("warning: {warning}")));
+    Ok(Outcome { is_harmless: !can_ask, ..Outcome::lines(lines) })
+}
+
+async fn start_seek(
+    client: &Client,
+    arguments: &SeekArguments,
+    to: RequestedPosition,
+) -> CommandResult<ResponseBody<ControlsResponse>> {
+    let SeekArguments { only, control, .. } = arguments;
+    let change = &control.change;
+    let to = fix_position(client, &control.group.stream, to).await;
+    // A script may have meant a time or an ID as a replay.
+    let is_clear = matches!(to, RequestedPosition::Fixed(Position::Earliest | Position::Latest));
+    let has_plan = change.needs_confirmation() || !(change.yes || is_clear);
+    let path = control.path("seek");
+    let mutation =
+        Mutation { method: Method::POST, path: &path, body: json!({"to": to, "shards": only.shards}) };
+    mutation.apply(client, change, has_plan, |plan: ControlsResponse| review_seek(change, &plan)).await
 }
 
 pub(crate) async fn seek(client: &Client, screen: &Screen, arguments: &SeekArguments) -> CommandResult {
-    let SeekArguments { to, only, cancel, no_wait, control } = arguments;
-    let body = |dry_run: bool| json!({"to": to, "shards": only.shards, "dryRun": dry_run});
-    if !cancel && !control.change.dry_run && !control.change.yes {
-        confirm_seek(client, arguments, body(true)).await?;
-    }
-    let response = if *cancel {
-        control.send(client, Method::DELETE, "seek", json!({})).await?
-    } else {
-        control.send(client, Method::POST, "seek", body(false)).await?
+    let SeekArguments { to, no_wait, control, .. } = arguments;
+    let response = match to {
+        Some(to) => start_seek(client, arguments, *to).await?,
+        None => control.send(client, Method::DELETE, "seek", json!({})).await?,
     };
     print(screen, &response, describe_seek)?;
     print_warnings(&seek_warnings(&response.value));

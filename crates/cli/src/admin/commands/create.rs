@@ -4,6 +4,7 @@ use clap::Args;
 use reqwest::Method;
 use rsc_protocol::admin::{CreateStreamResponse, GroupResponse};
 use rsc_protocol::controls::{ControlsResponse, Position};
+use rsc_protocol::requested_time::RequestedPosition;
 use rsc_protocol::streams::Retention;
 use rsc_protocol::{ErrorCode, pluralize};
 use serde_json::{Value, json};
@@ -17,7 +18,7 @@ use crate::admin::error::{CommandResult, Exit};
 use crate::admin::output::format::escaped;
 use crate::admin::output::screen::Screen;
 use crate::admin::output::shell::shell_command;
-use crate::admin::times::parse_position;
+use crate::admin::times::{fix_position, parse_position};
 
 /// Create groups, and their stream if it is new.
 ///
@@ -37,7 +38,7 @@ pub struct CreateArguments {
     /// First message to deliver: earliest, latest, an age such as 5m, a time such as
     /// 2026-01-31T12:00:00Z, or an ID
     #[arg(long, value_name = "POSITION", value_parser = parse_position)]
-    start: Option<Position>,
+    start: Option<RequestedPosition>,
     #[command(flatten)]
     timing: TimingArguments,
     /// Create only what is missing; warn if the rest differs from these options
@@ -61,6 +62,11 @@ impl CreateArguments {
 }
 
 pub(crate) async fn create(client: &Client, screen: &Screen, arguments: &CreateArguments) -> CommandResult {
+    let start = match arguments.start {
+        Some(start) => Some(fix_position(client, &arguments.stream, start).await),
+        None => None,
+    };
+    let arguments = &CreateArguments { start, ..arguments.clone() };
     if !arguments.if_not_exists {
         return send(client, screen, arguments).await;
     }
@@ -126,7 +132,12 @@ fn describe_new_group(group: GroupResponse) -> Outcome {
     } else {
         format!("created group {name} with {shards}")
     };
-    with_retention(summary, &group.stream_prefix, group.retention, group.dry_run)
+    with_retention(
+        with_start(summary, group.start_position),
+        &group.stream_prefix,
+        group.retention,
+        group.dry_run,
+    )
 }
 
 fn describe_new_stream(stream: CreateStreamResponse) -> Outcome {
@@ -138,7 +149,15 @@ fn describe_new_stream(stream: CreateStreamResponse) -> Outcome {
     } else {
         format!("created stream {name} with {shards}, groups: {groups}")
     };
-    with_retention(summary, name, stream.retention, stream.dry_run)
+    with_retention(with_start(summary, stream.start_position), name, stream.retention, stream.dry_run)
+}
+
+/// Adds the start to the `summary` of a creation if it is a time, which may have been given as an age.
+fn with_start(summary: String, start: Option<Position>) -> String {
+    match start {
+        Some(Position::Time(time)) => format!("{summary}, starting at {time}"),
+        _ => summary,
+    }
 }
 
 /// Follows the `summary` of a creation with the retention that applies.

@@ -11,7 +11,7 @@ use serde::Serialize;
 
 use super::pending::key_text;
 use crate::admin::api::client::{Client, monitoring_path};
-use crate::admin::output::format::wire_name;
+use crate::admin::output::format::{quoted, wire_name};
 
 /// The held keys must not change for this long, so that a resize that is about to complete is awaited.
 const SETTLE_TIME: Duration = Duration::from_secs(3);
@@ -51,11 +51,15 @@ pub(super) struct NamedKey {
     message: PendingKey,
 }
 
+/// Returns whether a group is still working on the messages from before a resize, which has then not ended.
+pub(super) fn is_finishing(status: &OrderStatus) -> bool {
+    status.has_consumers && status.next_epoch.is_some()
+}
+
 impl ResizeStatus {
     /// Returns whether the migration has finished, and no group with consumers waits.
     pub(super) fn is_complete(&self) -> bool {
-        let waits = |status: &OrderStatus| status.has_consumers && status.next_epoch.is_some();
-        self.migrations.iter().all(|row| row.state.is_terminal()) && !self.groups.values().any(waits)
+        self.migrations.iter().all(|row| row.state.is_terminal()) && !self.groups.values().any(is_finishing)
     }
 
     /// Returns the number of held keys, counted once per group.
@@ -168,7 +172,11 @@ impl NamedKey {
     /// Describes the key and its first unfinished message. The text is not escaped.
     pub(super) fn describe(&self) -> String {
         let PendingKey { id, shard_index, state, .. } = &self.message;
-        let key = key_text(&self.message).map_or("no key".to_owned(), |key| format!("key {key:?}"));
+        let key = self
+            .message
+            .key
+            .as_ref()
+            .map_or("no key".to_owned(), |key| format!("key {}", quoted(key.as_ref())));
         let state = match state {
             KeyState::Unknown => "pending".to_owned(),
             state => wire_name(state).to_lowercase(),

@@ -57,12 +57,22 @@ impl KeySearch<'_> {
         let (pages, last) = self.collect(None, count, |response| progress.show(response)).await?;
         drop(progress);
         let printed = self.print_pages(pages).await?;
-        let found = format!("found {} in {}", pluralize(printed, "message"), last.shards.describe());
-        print_line(&match last.next {
-            Some(_) => format!("{found}; to search for older ones, add --since earliest"),
-            None if last.shards.is_empty() => format!("found {}", pluralize(printed, "message")),
-            None => found,
-        });
+        let mut found = format!("found {}", pluralize(printed, "message"));
+        if !last.shards.is_empty() {
+            found += &format!(" in {}", last.shards.describe());
+        }
+        if let Some(since) = self.since.filter(|since| *since > EntryId::MIN) {
+            found += &format!(" since {}", time_of(since));
+        }
+        if last.next.is_some() {
+            found += "; to search for older ones, add --since earliest";
+        } else if printed == 0 {
+            found += "; messages that have been trimmed or deleted cannot be found";
+        }
+        print_line(&found);
+        if self.with_states && printed > 0 && !self.screen.is_json() {
+            print_line("ACKNOWLEDGED means handled, discarded, purged or passed over by a seek");
+        }
         Ok(last.follow)
     }
 

@@ -6,11 +6,13 @@ use std::collections::BTreeSet;
 
 use clap::Args;
 use rsc_process::time::local_time;
-use rsc_protocol::Timestamp;
+use rsc_protocol::ordering::OrderStatus;
 use rsc_protocol::resize::{MigrationResponse, MigrationState, MigrationsResponse};
 use rsc_protocol::time::due;
+use rsc_protocol::{Timestamp, pluralize};
 use serde_json::{Value, json};
 
+use super::held_keys::is_finishing;
 use super::problems;
 use crate::admin::api::client::{Client, monitoring_path};
 use crate::admin::args::CommonArguments;
@@ -19,6 +21,7 @@ use crate::admin::output::format::{
     Field, Tone, escaped, field, migration_state, or_none, plain, ranges, toned,
 };
 use crate::admin::output::screen::Screen;
+use crate::admin::output::shell::shell_command;
 use crate::admin::output::table::TableBuilder;
 
 /// Arguments of `rsc migrations`.
@@ -48,16 +51,21 @@ pub(crate) async fn migrations(
     for group in &groups {
         let path = monitoring_path(stream, group, &["migrations"]);
         let response = client.get::<MigrationsResponse>(&path, &[]).await?;
-        if screen.is_json() && arguments.group.is_some() {
-            return screen.json(&response.text);
-        }
-        responses.push((group, response));
+        // A migration's record can be finished while the group still holds keys for their older messages.
+        let order = client.fetch::<OrderStatus>(&monitoring_path(stream, group, &["ordering"])).await;
+        responses.push((group, response, order.ok().filter(is_finishing)));
     }
     if screen.is_json() {
         let mut rows = Vec::new();
-        for (group, response) in &responses {
+        for (group, response, finishing) in &responses {
             // Start from the text, which keeps fields that this version does not know.
             let mut row: Value = serde_json::from_str(&response.text).unwrap_or_default();
+            if finishing.is_some() {
+                row["isFinishing"] = true.into();
+            }
+            if arguments.group.is_some() {
+                return screen.json(&row.to_string());
+            }
             row["consumerGroup"] = json!(group);
             rows.push(row);
         }
@@ -68,14 +76,21 @@ pub(crate) async fn migrations(
     let mut table =
         TableBuilder::new(screen, &names).wrappable(&["REASON"]).shard_ranges(&["DRAINING", "RETIRED"]);
     let mut all = Vec::new();
-    for (group, response) in responses {
+    let mut finishing_lines = Vec::new();
+    for (group, response, finishing) in responses {
         let list = response.value;
-        for row in &list.migrations {
+        for (index, row) in list.migrations.iter().enumerate() {
+            let is_latest = index + 1 == list.migrations.len();
+            let mut state = state_field(row);
+            if let Some(order) = finishing.as_ref().filter(|_| is_latest && row.state.is_terminal()) {
+                state = toned("FINISHING", Tone::Waiting);
+                finishing_lines.push(describe_finishing(row, order));
+            }
             table.row([
                 field(group),
                 field(&row.resharding_id),
                 plain(describe_change(row)),
-                state_field(row),
+                state,
                 plain(ranges(&row.draining_shards.iter().map(|shard| shard.shard_index).collect())),
                 plain(ranges(&row.retired_shards.iter().map(|shard| shard.shard_index).collect())),
                 plain(row.created_at),
@@ -90,10 +105,22 @@ pub(crate) async fn migrations(
     }
     table.print()?;
     let mut lines = describe_progress(&all, local_time());
+    lines.extend(finishing_lines);
     if all.iter().any(|row| !row.state.is_terminal()) {
         lines.extend(problems::describe_groups(&problems::fetch_for_resize(client, stream).await));
     }
     problems::print(screen, &lines)
+}
+
+/// Returns an escaped line about the older messages that keep a resize from ending in one group.
+fn describe_finishing(row: &MigrationResponse, order: &OrderStatus) -> String {
+    let MigrationResponse { resharding_id, stream_prefix, consumer_group, .. } = row;
+    let left = match order.held_key_count {
+        0 => "its messages from before the resize".to_owned(),
+        count => pluralize(count as u64, "held key"),
+    };
+    let command = shell_command("pending", &[stream_prefix, consumer_group], "");
+    escaped(&format!("{resharding_id} ends when group {consumer_group} has finished {left}: {command}"))
 }
 
 fn state_field(migration: &MigrationResponse) -> Field {

@@ -1,8 +1,8 @@
-//! Sends a change, or asks the coordinator for its dry run.
+//! Sends a change, and limits it to the plan that the user has confirmed.
 
 use reqwest::Method;
 use rsc_process::log_writer::print_line;
-use rsc_protocol::ErrorBody;
+use rsc_protocol::{ErrorBody, ErrorCode};
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
@@ -14,6 +14,10 @@ use crate::admin::output::screen::Screen;
 use crate::admin::prompt::confirm;
 
 pub(super) const WOULD_BE_REJECTED: &str = "the request would be rejected";
+const UNLIMITED_WARNING: &str = "warning: the coordinator will not limit the change to this plan";
+const OLD_COORDINATOR_HINT: &str = "the plan was accepted, so its confirmation has probably reached a \
+     coordinator of version 0.10, which cannot limit a change to a plan; nothing was changed, so run the \
+     command again once all coordinators are upgraded";
 
 /// A request without its `requestedBy`, `reason` and `dryRun` fields.
 pub(super) struct Mutation<'a> {
@@ -28,17 +32,20 @@ pub(super) struct Outcome {
     pub(super) rejection: Option<ErrorBody>,
     /// Whether the request matches nothing, which needs no confirmation.
     pub(super) is_empty: bool,
+    /// Whether the plan may go ahead without a question.
+    pub(super) is_harmless: bool,
+    /// Whether the request names exactly what it changes, and so needs no `confirmWith`.
+    pub(super) names_its_target: bool,
 }
 
-/// The dry run that precedes a confirmation.
-enum Plan {
-    Change {
-        summary: Vec<String>,
-        /// The request fields that limit the change to what the summary describes.
-        confirm_with: Map<String, Value>,
+/// The end of [`Mutation::plan_and_send`].
+enum Planned<T> {
+    Sent(ResponseBody<T>),
+    /// The dry run has found nothing to change.
+    Empty {
+        outcome: Outcome,
+        response: String,
     },
-    /// There is nothing to change, and so nothing to confirm.
-    Empty { outcome: Outcome, response: String },
 }
 
 impl Outcome {
@@ -47,7 +54,15 @@ impl Outcome {
     }
 
     pub(super) fn lines(lines: Vec<String>) -> Self {
-        Outcome { lines, rejection: None, is_empty: false }
+        Outcome { lines, rejection: None, is_empty: false, is_harmless: false, names_its_target: false }
+    }
+
+    /// Returns the text above the confirmation prompt. `response` is the dry run's JSON.
+    fn into_summary(self, response: &str) -> Vec<String> {
+        let mut summary = self.lines;
+        summary.extend(warnings_of(response).iter().map(|warning| format!("warning: {warning}")));
+        summary.extend(self.rejection.map(|rejection| format!("{WOULD_BE_REJECTED}: {}", rejection.message)));
+        summary
     }
 
     /// Prints the lines after `note`, or the JSON `response`. Fails if a rejection is predicted.
@@ -69,37 +84,74 @@ impl Mutation<'_> {
     ///
     /// The request then covers no more than the dry run has shown.
     pub(super) async fn run<T: DeserializeOwned>(
-        mut self,
+        self,
         client: &Client,
         screen: &Screen,
         change: &ChangeArguments,
         describe: impl Fn(T) -> Outcome,
     ) -> CommandResult {
-        if !self.confirm(client, screen, change, &describe).await? {
-            return Ok(());
+        if change.dry_run || !change.needs_confirmation() {
+            return self.send(client, screen, change, describe).await;
         }
-        self.send(client, screen, change, describe).await
+        match self.plan_and_send::<T, T>(client, change, |plan| Ok(describe(plan))).await? {
+            Planned::Sent(response) => describe(response.value).print(screen, "", &response.text),
+            Planned::Empty { outcome, response } => outcome.print(screen, "", &response),
+        }
     }
 
-    /// On a terminal, has the user confirm a dry run. Returns `false` if there is nothing to change.
-    pub(super) async fn confirm<T: DeserializeOwned>(
-        &mut self,
+    /// Makes a change whose plan is never empty, and returns the response. It is planned first if `has_plan`.
+    pub(super) async fn apply<P: DeserializeOwned, T: DeserializeOwned>(
+        &self,
         client: &Client,
-        screen: &Screen,
         change: &ChangeArguments,
-        describe: impl Fn(T) -> Outcome,
-    ) -> CommandResult<bool> {
-        if change.dry_run || !change.needs_confirmation() {
-            return Ok(true);
+        has_plan: bool,
+        review: impl Fn(P) -> CommandResult<Outcome>,
+    ) -> CommandResult<ResponseBody<T>> {
+        if change.dry_run || !has_plan {
+            return self.request(client, change, change.dry_run).await;
         }
-        match self.plan(client, change, describe).await? {
-            Plan::Empty { outcome, response } => outcome.print(screen, "", &response).map(|()| false),
-            Plan::Change { summary, confirm_with } => {
+        match self.plan_and_send(client, change, review).await? {
+            Planned::Sent(response) => Ok(response),
+            Planned::Empty { outcome, .. } => Err(CommandError::failed(outcome.lines.join("; "))),
+        }
+    }
+
+    /// Has the user confirm a dry run, and sends the request with its `confirmWith`.
+    ///
+    /// If the plan is outdated by then, the user is asked about the new one.
+    async fn plan_and_send<P: DeserializeOwned, T: DeserializeOwned>(
+        &self,
+        client: &Client,
+        change: &ChangeArguments,
+        review: impl Fn(P) -> CommandResult<Outcome>,
+    ) -> CommandResult<Planned<T>> {
+        loop {
+            let plan = self.plan(client, change).await?;
+            let outcome = review(plan.value)?;
+            if outcome.is_empty {
+                return Ok(Planned::Empty { outcome, response: plan.text });
+            }
+            let confirm_with: Map<String, Value> = field_of(&plan.text, "confirmWith");
+            if !outcome.is_harmless {
+                let is_limited = outcome.names_its_target || !confirm_with.is_empty();
+                let mut summary = outcome.into_summary(&plan.text);
+                summary.extend((!is_limited).then(|| UNLIMITED_WARNING.to_owned()));
                 confirm(&summary)?;
-                for (name, value) in confirm_with {
-                    self.body[name] = value;
+            }
+            let has_new_field = confirm_with.contains_key("plan");
+            let mut body = self.body.clone();
+            for (name, value) in confirm_with {
+                body[name] = value;
+            }
+            let confirmed = Mutation { method: self.method.clone(), path: self.path, body };
+            match confirmed.request(client, change, false).await {
+                Err(error) if error.code == Some(ErrorCode::PlanOutdated) => {
+                    print_line(&escaped(&error.message));
                 }
-                Ok(true)
+                Err(error) if has_new_field && error.code == Some(ErrorCode::InvalidRequest) => {
+                    return Err(error.with_hint(OLD_COORDINATOR_HINT));
+                }
+                result => return result.map(Planned::Sent),
             }
         }
     }
@@ -118,30 +170,19 @@ impl Mutation<'_> {
     }
 
     /// Requests the dry run for the confirmation prompt.
-    async fn plan<T: DeserializeOwned>(
+    async fn plan<P: DeserializeOwned>(
         &self,
         client: &Client,
         change: &ChangeArguments,
-        describe: impl Fn(T) -> Outcome,
-    ) -> CommandResult<Plan> {
-        let response = match self.request(client, change, true).await {
-            Ok(response) => response,
-            // The conflict may clear in the meantime.
-            Err(error) if error.exit == Exit::Conflict => {
-                let summary = vec![would_be_rejected(error).message];
-                return Ok(Plan::Change { summary, confirm_with: Map::new() });
+    ) -> CommandResult<ResponseBody<P>> {
+        match self.request(client, change, true).await {
+            // The conflict may clear in the meantime. The user has then yet to see a plan.
+            Err(error) if error.exit == Exit::Conflict && change.needs_confirmation() => {
+                confirm(&[would_be_rejected(error).message])?;
+                self.request(client, change, true).await
             }
-            Err(error) => return Err(error),
-        };
-        let outcome = describe(response.value);
-        if outcome.is_empty {
-            return Ok(Plan::Empty { outcome, response: response.text });
+            result => result,
         }
-        let mut summary = outcome.lines;
-        summary.extend(warnings_of(&response.text).iter().map(|warning| format!("warning: {warning}")));
-        summary
-            .extend(outcome.rejection.map(|rejection| format!("{WOULD_BE_REJECTED}: {}", rejection.message)));
-        Ok(Plan::Change { summary, confirm_with: field_of(&response.text, "confirmWith") })
     }
 
     /// Sends the request with `requestedBy`, `reason` and `dryRun`, and returns the response.

@@ -66,7 +66,7 @@ fn describe_outcome(
     if response.has_later_resize {
         lines.push("- it may still wait for a later resize".to_owned());
     }
-    Outcome::lines(lines)
+    Outcome { names_its_target: true, ..Outcome::lines(lines) }
 }
 
 /// Describes the shards that a group must finish after a resize to keep key order.

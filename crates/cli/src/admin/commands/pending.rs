@@ -14,7 +14,7 @@ use crate::admin::args::{CommonArguments, GroupArguments};
 use crate::admin::error::{CommandError, CommandResult, Exit};
 use crate::admin::ids::GivenId;
 use crate::admin::output::format::{
-    Field, Tone, at_least, duration, escaped, field, or_none, or_unknown, plain, toned, wire_name,
+    Field, Tone, at_least, duration, escaped, field, or_none, or_unknown, plain, quoted, toned, wire_name,
 };
 use crate::admin::output::screen::Screen;
 use crate::admin::output::shell::shell_command;
@@ -74,6 +74,12 @@ pub(crate) async fn pending(client: &Client, screen: &Screen, arguments: &Pendin
             // Wrapping would keep the key from being copied.
             Screen::write(&escaped(&format!("key of {} in shard {}: {key}", row.id, row.shard_index)))?;
         }
+        if let Some(("keyBase64", encoded)) = row.key.as_ref().map(FieldText::key_parameter) {
+            Screen::write(&format!(
+                "key of {} in shard {}: --key-base64 {encoded}",
+                row.id, row.shard_index
+            ))?;
+        }
     }
 
     let mut summary = pending;
@@ -122,7 +128,7 @@ fn former_owner(row: &PendingKey) -> Option<&String> {
     row.retained_by.as_ref().filter(|member| row.owner.as_ref() != Some(member))
 }
 
-/// Returns a row's key as text, with escape sequences if it is not UTF-8.
+/// Returns a row's key as text, in quotes if it is unusual.
 pub(super) fn key_text(row: &PendingKey) -> Option<String> {
     row.key.as_ref().map(selection::key_text)
 }
@@ -191,8 +197,7 @@ async fn print_status(
 }
 
 fn status_lines(status: &KeyStatus) -> Vec<String> {
-    let mut lines =
-        vec![format!("key {:?} is {}", selection::key_text(&status.key), wire_name(status.state))];
+    let mut lines = vec![format!("key {} is {}", quoted(status.key.as_ref()), wire_name(status.state))];
     lines.extend(status.reason.as_ref().map(|reason| format!("- {reason}")));
     if status.state == KeyState::Ok {
         lines.push(

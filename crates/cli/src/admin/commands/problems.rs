@@ -5,10 +5,9 @@ use rsc_protocol::monitoring::FieldText;
 use rsc_protocol::pending::MAX_KEY_BYTES;
 use rsc_protocol::problems::{Action, GroupProblems, NextStep, Problem, ProblemKind, Severity};
 
-use super::selection::key_text;
 use crate::admin::api::client::Client;
 use crate::admin::error::CommandResult;
-use crate::admin::output::format::{Field, Tone, escaped, toned, unknown, wire_name};
+use crate::admin::output::format::{Field, Tone, escaped, quoted, toned, unknown, wire_name};
 use crate::admin::output::screen::Screen;
 use crate::admin::output::shell::shell_command;
 
@@ -54,9 +53,9 @@ fn lines<'p>(prefix: &str, names: Names<'_>, problems: impl IntoIterator<Item = 
         lines.extend(common_error.iter().map(|error| escaped(&format!("  commonest error: \"{error}\""))));
         lines.extend(key.iter().map(|key| format!("  {}", describe_key(key))));
         lines.extend(
-            tenant
-                .iter()
-                .map(|name| escaped(&format!("  tenant with the largest backlog: \"{}\"", key_text(name)))),
+            tenant.iter().map(|name| {
+                escaped(&format!("  tenant with the largest backlog: {}", quoted(name.as_ref())))
+            }),
         );
         lines.extend(next_step.iter().map(|step| format!("  {}", describe_step(step, names))));
     }
@@ -109,7 +108,7 @@ fn describe_key(key: &FieldText) -> String {
     // A long key is cut after a whole character, which has up to four bytes.
     let may_be_cut = key.0.len() + 4 > MAX_KEY_BYTES;
     let label = if may_be_cut { "key starts with" } else { "key" };
-    escaped(&format!("{label}: \"{}\"", key_text(key)))
+    escaped(&format!("{label}: {}", quoted(key.as_ref())))
 }
 
 /// Describes the problems of the one group that a command is about, as escaped lines.

@@ -3,12 +3,12 @@
 use clap::{Args, ValueEnum};
 use reqwest::Method;
 use rsc_process::log_writer::print_line;
-use rsc_protocol::resize::{NOOP, Retire, ScalePlan, ScaleRequest, ScaleResponse};
-use rsc_protocol::{ShardRef, ShardSet, Timestamp, pluralize};
-use serde::de::DeserializeOwned;
-use serde_json::json;
+use rsc_protocol::requested_time::RequestedDeadline;
+use rsc_protocol::resize::{NOOP, Retire, ScalePlan, ScaleResponse};
+use rsc_protocol::{ShardRef, ShardSet, pluralize};
+use serde_json::{Value, json};
 
-use super::mutation::{WOULD_BE_REJECTED, print_warnings, would_be_rejected};
+use super::mutation::{Mutation, Outcome, WOULD_BE_REJECTED, print_warnings, would_be_rejected};
 use super::problems;
 use super::resize_wait::{ResizeWaiter, WaitArguments};
 use crate::admin::api::client::{Client, ResponseBody};
@@ -17,8 +17,7 @@ use crate::admin::error::{CommandError, CommandResult, Exit};
 use crate::admin::output::format::{duration, escaped, field, or_none, plain, ranges};
 use crate::admin::output::screen::Screen;
 use crate::admin::output::table::TableBuilder;
-use crate::admin::prompt::confirm;
-use crate::admin::times::parse_future_time;
+use crate::admin::times::fix_deadline;
 
 /// Resize a stream.
 ///
@@ -39,8 +38,8 @@ pub struct ScaleArguments {
     retire: Option<RetireMode>,
     /// Allow a rollback until this time; such as 2026-12-01T12:00:00Z, or 5m from now. The resize does
     /// not complete earlier
-    #[arg(long, value_name = "TIME", value_parser = parse_future_time)]
-    deprecated_after: Option<Timestamp>,
+    #[arg(long, value_name = "TIME")]
+    deprecated_after: Option<RequestedDeadline>,
     #[command(flatten)]
     force: ForceArgument,
     #[command(flatten)]
@@ -74,40 +73,43 @@ enum RetireMode {
 }
 
 impl ScaleArguments {
-    async fn send<T: DeserializeOwned>(
-        &self,
-        client: &Client,
-        dry_run: bool,
-    ) -> CommandResult<ResponseBody<T>> {
-        let request = ScaleRequest {
-            target_shard_count: self.count,
-            requested_by: self.change.requested_by(client.user()),
-            reason: self.change.reason.clone().unwrap_or_default(),
-            deprecated_after: self.deprecated_after,
-            retire: self.retire.map(|retire| match retire {
-                RetireMode::Keep => Retire::Keep,
-                RetireMode::Delete => Retire::Delete,
-            }),
-            reject_if_blocked: self.force.rejects_if_blocked(),
-            dry_run,
+    async fn body(&self, client: &Client) -> Value {
+        let deprecated_after = match self.deprecated_after {
+            Some(deadline) => Some(fix_deadline(client, &self.stream, deadline).await),
+            None => None,
         };
-        client.mutate(Method::POST, &["streams", &self.stream, "scale"], &json!(request)).await
+        let retire = self.retire.map(|retire| match retire {
+            RetireMode::Keep => Retire::Keep,
+            RetireMode::Delete => Retire::Delete,
+        });
+        json!({
+            "targetShardCount": self.count,
+            "deprecatedAfter": deprecated_after,
+            "retire": retire,
+            "rejectIfBlocked": self.force.rejects_if_blocked(),
+        })
     }
 }
 
+/// Describes the plan for the confirmation prompt, which a scale-out without warnings does not need.
+fn review(plan: &ScalePlan) -> Outcome {
+    // Also prompt on a conflict: it may clear, and the request could then remove shards.
+    let is_harmless = plan.shards_to_drain.is_empty() && plan.refusals.is_empty() && plan.warnings.is_empty();
+    if !is_harmless {
+        problems::describe_groups(&plan.group_problems).iter().for_each(|line| print_line(line));
+    }
+    Outcome { is_harmless, ..Outcome::line(summary(plan)) }
+}
+
 pub(crate) async fn scale(client: &Client, screen: &Screen, arguments: &ScaleArguments) -> CommandResult {
-    if arguments.change.dry_run {
-        return dry_run(client, screen, arguments).await;
+    let change = &arguments.change;
+    let path = ["streams", arguments.stream.as_str(), "scale"];
+    let mutation = Mutation { method: Method::POST, path: &path, body: arguments.body(client).await };
+    if change.dry_run {
+        return print_dry_run(screen, mutation.request(client, change, true).await?);
     }
-    if arguments.change.needs_confirmation() {
-        let plan: ScalePlan = arguments.send(client, true).await?.value;
-        // Also prompt on a conflict: it may clear, and the request could then remove shards.
-        if !plan.shards_to_drain.is_empty() || !plan.refusals.is_empty() || !plan.warnings.is_empty() {
-            problems::describe_groups(&plan.group_problems).iter().for_each(|line| print_line(line));
-            confirm(&[summary(&plan)])?;
-        }
-    }
-    let response = arguments.send(client, false).await?;
+    let review = |plan: ScalePlan| Ok(review(&plan));
+    let response = mutation.apply(client, change, change.needs_confirmation(), review).await?;
     let accepted: ScaleResponse = response.value;
     let is_noop = accepted.resharding_id == NOOP;
     print_warnings(&accepted.warnings);
@@ -132,9 +134,8 @@ pub(crate) async fn scale(client: &Client, screen: &Screen, arguments: &ScaleArg
     screen.print(&escaped(&format!("migration {id} {goal} is in progress for groups: {groups}")))
 }
 
-async fn dry_run(client: &Client, screen: &Screen, arguments: &ScaleArguments) -> CommandResult {
-    let response = arguments.send(client, true).await?;
-    let plan: ScalePlan = response.value;
+fn print_dry_run(screen: &Screen, response: ResponseBody<ScalePlan>) -> CommandResult {
+    let plan = response.value;
     if screen.is_json() {
         screen.json(&response.text)?;
     } else {
@@ -150,20 +151,16 @@ fn shard_set(shards: &[ShardRef]) -> ShardSet {
     shards.iter().map(|shard| shard.shard_index).collect()
 }
 
-/// Returns everything in the plan that needs the operator's attention.
-fn concerns(plan: &ScalePlan) -> Vec<String> {
-    let mut concerns = Vec::new();
-    if plan.from_shard_count > 0 && plan.target_shard_count == 0 {
-        concerns.push("publishing would fail because the stream would have no shards".to_owned());
-    }
-    concerns.extend(plan.warnings.iter().cloned());
-    concerns
+fn warn_of_no_shards(plan: &ScalePlan) -> Option<String> {
+    let removes_all = plan.from_shard_count > 0 && plan.target_shard_count == 0;
+    removes_all.then(|| "publishing would fail because the stream would have no shards".to_owned())
 }
 
-/// Describes the plan for the confirmation prompt.
+/// Describes the plan for the confirmation prompt, which adds its warnings.
 fn summary(plan: &ScalePlan) -> String {
     let mut parts = vec![describe_change(plan)];
-    parts.extend(concerns(plan));
+    parts.extend(plan.deprecated_after.map(|time| format!("it can be rolled back until {time}")));
+    parts.extend(warn_of_no_shards(plan));
     let summary = parts.join("; ");
     if plan.refusals.is_empty() {
         return summary;
@@ -199,7 +196,7 @@ fn print_plan(screen: &Screen, plan: &ScalePlan) -> CommandResult {
     })?;
     print_overview(screen, plan)?;
     print_moves(screen, plan)?;
-    let concerns = concerns(plan);
+    let concerns = Vec::from_iter(warn_of_no_shards(plan).into_iter().chain(plan.warnings.iter().cloned()));
     for concern in &concerns {
         screen.print(&escaped(concern))?;
     }
@@ -227,6 +224,9 @@ fn print_overview(screen: &Screen, plan: &ScalePlan) -> CommandResult {
     table.row([plain("partition keys moved"), plain(format!("{:.1} %", plan.keys_changing_shard * 100.0))]);
     let wait = i64::try_from(plan.producer_cache_wait_ms).unwrap_or(i64::MAX);
     table.row([plain("producer cache wait"), plain(duration(wait))]);
+    if let Some(time) = plan.deprecated_after {
+        table.row([plain("rollback until"), plain(time)]);
+    }
     table.print()
 }
 

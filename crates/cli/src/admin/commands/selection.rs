@@ -7,6 +7,8 @@ use clap::builder::NonEmptyStringValueParser;
 use rsc_protocol::monitoring::FieldText;
 use rsc_protocol::selection::{ErrorCount, Selection};
 
+use crate::admin::output::format::{NONE, quoted};
+
 /// Conditions that a message must all meet.
 #[derive(Args, Clone, Debug)]
 #[group(id = "selection", multiple = true)]
@@ -39,11 +41,12 @@ pub(super) fn parse_base64_key(text: &str) -> Result<FieldText, &'static str> {
     STANDARD.decode(encoded).map(FieldText).map_err(|_| "expected standard base64 with padding")
 }
 
-/// Returns a key as text, with escape sequences if it is not UTF-8.
-pub(super) fn key_text(FieldText(bytes): &FieldText) -> String {
-    match str::from_utf8(bytes) {
-        Ok(text) => text.to_owned(),
-        Err(_) => bytes.escape_ascii().to_string(),
+/// Returns a key as text. It is [quoted] unless it is one word that cannot be taken for another key.
+pub(super) fn key_text(key: &FieldText) -> String {
+    let is_special = |character: char| character.is_whitespace() || "\"\\,".contains(character);
+    match str::from_utf8(key.as_ref()) {
+        Ok(text) if !text.is_empty() && text != NONE && !text.contains(is_special) => text.to_owned(),
+        _ => quoted(key.as_ref()),
     }
 }
 

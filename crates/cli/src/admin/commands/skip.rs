@@ -81,7 +81,9 @@ pub(crate) async fn skip(client: &Client, screen: &Screen, arguments: &SkipArgum
             is_empty: true,
             ..Outcome::line("no blocked message matches; see rsc pending, or use --id".to_owned())
         },
-        (None, [message]) if selection.is_empty() => describe_one(group, &response, message),
+        (None, [message]) if selection.is_empty() => {
+            Outcome { names_its_target: true, ..describe_one(group, &response, message) }
+        }
         (None, _) => describe_selected(group, &response),
     };
     Mutation { method: Method::POST, path: &path, body }.run(client, screen, change, describe).await
@@ -98,10 +100,22 @@ fn describe_backlog(response: &SkipResponse, backlog: &SkippedBacklog, arguments
     } else {
         format!("dead-lettered to {}", response.dead_letter_key)
     };
+    if backlog.skipped == Some(0) {
+        return Outcome::line("the key had no unfinished messages, so none was skipped".to_owned());
+    }
     let mut lines = vec![format!("the key's backlog {verb} {result}")];
-    // Without a number, the response has a warning.
-    if let Some(waiting) = backlog.waiting {
-        lines.push(format!("- {}{}", at_least(backlog.is_lower_bound), pluralize(waiting, "message")));
+    let waiting = backlog
+        .waiting
+        .map(|waiting| format!("{}{}", at_least(backlog.is_lower_bound), pluralize(waiting, "message")));
+    match (backlog.skipped, waiting) {
+        (Some(skipped), _) => lines.push(format!("- {}", pluralize(skipped, "message"))),
+        (None, Some(waiting)) if response.dry_run => lines.push(format!("- {waiting}")),
+        (None, Some(waiting)) => {
+            let unknown = if backlog.is_finished { "only in the consumers' logs" } else { "not known yet" };
+            lines.push(format!("- {waiting} waited before; the number of skipped ones is {unknown}"));
+        }
+        // The response has a warning.
+        (None, None) => {}
     }
     if arguments.cancel && !backlog.is_finished {
         lines.push(format!("- the key's running handler, if any, {verb} cancelled, unless its call has other keys too, or is a request of the HTTP sidecar"));
@@ -160,23 +174,27 @@ fn describe_selected(GroupArguments { stream, group }: &GroupArguments, response
     let SkipResponse { dry_run, dead_letter_key, messages, errors, remaining, .. } = response;
     let total = messages.len() as u64;
     let handled = messages.iter().filter(|message| message.was_handled()).count() as u64;
+    let deleted = messages.iter().filter(|message| message.is_deleted).count() as u64;
     let waiting = messages.iter().filter(|message| is_waiting(response, message)).count();
     let verb = match (dry_run, waiting) {
         (true, _) => "would be ",
         (false, 0) => "",
         (false, _) => "will be ",
     };
-    let mut lines =
-        vec![format!("{} {verb}dead-lettered to {dead_letter_key}", pluralize(total - handled, "message"))];
+    let mut lines = vec![format!(
+        "{} {verb}dead-lettered to {dead_letter_key}",
+        pluralize(total - handled - deleted, "message")
+    )];
     lines.extend(error_lines(errors, total));
     let keys: BTreeSet<String> =
         messages.iter().filter_map(|message| message.key.as_ref()).map(key_text).collect();
     if !keys.is_empty() {
         lines.push(format!("- {}: {}", pluralize(keys.len() as u64, "key"), Vec::from_iter(keys).join(", ")));
     }
-    let deleted = messages.iter().filter(|message| message.is_deleted).count();
     if deleted > 0 {
-        lines.push(format!("- {deleted} without a dead letter, because the message was trimmed or deleted"));
+        lines.push(format!(
+            "- {deleted} more without a dead letter, because the message was trimmed or deleted"
+        ));
     }
     if waiting > 0 {
         lines.push(format!(

@@ -130,7 +130,7 @@ async fn fetch_all_streams(client: &Client) -> CommandResult<StreamList> {
         streams.extend(page.streams);
         match page.next {
             Some(next) => after = next,
-            None => return Ok(StreamList { streams, next: None }),
+            None => return Ok(StreamList { streams, next: None, memory: page.memory }),
         }
     }
 }
@@ -244,6 +244,9 @@ fn describe_deletion(stream: &str, response: DeleteStreamResponse) -> Outcome {
         pluralize(response.consumer_groups.len() as u64, "group"),
         pluralize(response.live_members, "live member"),
     )];
+    if response.dry_run && response.is_being_written {
+        lines.push("- it is still being written: messages that arrive until then are deleted too".to_owned());
+    }
     for group in &response.unread {
         let bound = at_least(group.undelivered_is_at_least);
         lines.push(format!(

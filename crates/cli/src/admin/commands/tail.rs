@@ -12,9 +12,11 @@ use std::time::Duration;
 
 use clap::Args;
 use rsc_client::message_id;
+use rsc_process::log_writer::print_line;
 use rsc_protocol::controls::Position;
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::monitoring::{EntryId, FieldText, Message, MessagesResponse, OffsetsResponse, SortOrder};
+use rsc_protocol::requested_time::{RequestedPosition, TimeError};
 use rsc_protocol::routing::ProducerRouting;
 use rsc_protocol::{ErrorCode, Timestamp, envelope};
 use serde::de::IgnoredAny;
@@ -26,9 +28,9 @@ use super::selection::parse_base64_key;
 use crate::admin::api::client::{Client, monitoring_path};
 use crate::admin::args::CommonArguments;
 use crate::admin::error::CommandResult;
-use crate::admin::output::format::{escaped, wire_name};
+use crate::admin::output::format::{escaped, quoted, wire_name};
 use crate::admin::output::screen::Screen;
-use crate::admin::times::parse_position;
+use crate::admin::times::redis_time;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub(super) const PAGE_SIZE: usize = 500;
@@ -39,7 +41,8 @@ pub(super) const BUFFER_BYTES: usize = 32 << 20;
 ///
 /// Messages from all shards are printed in the order of their IDs. With --output json, each line is
 /// one message, with all fields; the text leaves out rsc-epoch. With --key and a group, each message is
-/// shown as UNREAD, PENDING, ACKNOWLEDGED or DEAD_LETTERED. Requires the READ and MESSAGES roles.
+/// shown as UNREAD, PENDING, ACKNOWLEDGED or DEAD_LETTERED. A message that was discarded, purged or passed
+/// over by a seek is ACKNOWLEDGED too. Requires the READ and MESSAGES roles.
 #[derive(Args, Clone, Debug)]
 pub struct TailArguments {
     /// The stream, or STREAM/GROUP
@@ -56,7 +59,7 @@ pub struct TailArguments {
     last: usize,
     /// Start at an age (10m), a time (2026-01-31T12:00:00Z), a message ID, or "earliest"
     #[arg(long, value_name = "START", value_parser = parse_start)]
-    since: Option<EntryId>,
+    since: Option<RequestedPosition>,
     /// Print only messages with this partition key (the rsc-key field)
     #[arg(long, value_name = "KEY")]
     key: Option<String>,
@@ -67,29 +70,52 @@ pub struct TailArguments {
     pub(crate) common: CommonArguments,
 }
 
-/// Converts `--since` to the first ID to print.
-fn parse_start(text: &str) -> Result<EntryId, &'static str> {
+fn parse_start(text: &str) -> Result<RequestedPosition, String> {
     if let Some(message) = message_id::parse(text) {
-        return Ok(message.id);
+        return Ok(RequestedPosition::Fixed(Position::Id(message.id)));
     }
-    let milliseconds = match parse_position(text) {
+    match text.parse() {
         // In Redis, 0 is the first ID.
-        _ if text == "0" => 0,
-        Ok(Position::Earliest) => 0,
-        Ok(Position::Id(id)) => return Ok(id),
-        Ok(Position::Time(time)) => u64::try_from(time.as_millis()).unwrap_or(0),
-        Ok(Position::Latest) | Err(_) => {
-            return Err(
-                "expected an age such as 10m, a time such as 2026-01-31T12:00:00Z, an ID or earliest",
-            );
+        _ if text == "0" => Ok(RequestedPosition::Fixed(Position::Earliest)),
+        Err(error @ TimeError::NoZone(_)) => Err(error.to_string()),
+        Ok(RequestedPosition::Fixed(Position::Latest)) | Err(_) => {
+            Err("expected an age such as 10m, a time such as 2026-01-31T12:00:00Z, an ID or earliest"
+                .to_owned())
+        }
+        Ok(position) => Ok(position),
+    }
+}
+
+/// Converts `--since` to the first ID to print, and says which time an age stands for.
+async fn first_id(client: &Client, arguments: &TailArguments) -> CommandResult<Option<EntryId>> {
+    let position = match arguments.since {
+        None => return Ok(None),
+        Some(RequestedPosition::Fixed(position)) => position,
+        Some(age @ RequestedPosition::Age(_)) => {
+            let position = age.resolve(redis_time(client, &arguments.stream).await?);
+            print_line(&format!("showing messages since {position}"));
+            position
         }
     };
-    Ok(EntryId { milliseconds, sequence: 0 })
+    Ok(Some(match position {
+        Position::Earliest => EntryId::MIN,
+        Position::Latest => EntryId::MAX,
+        Position::Id(id) => id,
+        Position::Time(time) => EntryId { milliseconds: time.as_millis().unsigned_abs(), sequence: 0 },
+    }))
 }
 
 pub(crate) async fn tail(client: &Client, screen: &Screen, arguments: &TailArguments) -> CommandResult {
-    let mut tail =
-        Tail { client, screen, arguments, any_group: None, cursors: BTreeMap::new(), search_cursor: None };
+    let since = first_id(client, arguments).await?;
+    let mut tail = Tail {
+        client,
+        screen,
+        arguments,
+        since,
+        any_group: None,
+        cursors: BTreeMap::new(),
+        search_cursor: None,
+    };
     tail.poll(arguments.since.is_none().then_some(arguments.last)).await?;
     if !arguments.follow {
         return Ok(());
@@ -111,6 +137,8 @@ struct Tail<'a> {
     client: &'a Client,
     screen: &'a Screen,
     arguments: &'a TailArguments,
+    /// The first ID to print.
+    since: Option<EntryId>,
     /// Any group of the stream, because the API reads shards through a group.
     any_group: Option<String>,
     /// The last ID that was read from each shard.
@@ -199,8 +227,7 @@ impl Tail<'_> {
             return self.poll_shards(&group, last).await;
         };
         let with_states = arguments.group.is_some();
-        let search =
-            KeySearch { client, screen, stream, group: &group, key, since: arguments.since, with_states };
+        let search = KeySearch { client, screen, stream, group: &group, key, since: self.since, with_states };
         self.search_cursor = Some(match &self.search_cursor {
             Some(cursor) => search.print_arrivals(cursor).await?,
             None => search.print_newest(last.unwrap_or(usize::MAX)).await?,
@@ -218,7 +245,7 @@ impl Tail<'_> {
             let from = match self.cursors.get(&shard) {
                 Some(cursor) if cursor >= end => continue,
                 Some(cursor) => format!("({cursor}"),
-                None => self.arguments.since.unwrap_or_default().to_string(),
+                None => self.since.unwrap_or_default().to_string(),
             };
             ranges.insert(shard, IdRange { from, to: end.to_string() });
         }
@@ -361,11 +388,13 @@ pub(super) fn format_without_epoch(message: &Message) -> String {
 }
 
 fn format_selected_fields(message: &Message, is_shown: impl Fn(&[u8]) -> bool) -> String {
+    let is_special = |character: char| {
+        matches!(character, '=' | '\\') || (character.is_whitespace() && !character.is_control())
+    };
     let text = |FieldText(bytes): &FieldText| match std::str::from_utf8(bytes) {
-        Ok(text) if !text.is_empty() && !text.contains([' ', '=', '\\']) => escaped(text),
+        Ok(text) if !text.is_empty() && !text.starts_with('"') && !text.contains(is_special) => escaped(text),
         Ok(text) if is_json_structure(text) => escaped(text),
-        Ok(text) => escaped(&format!("{text:?}")),
-        Err(_) => format!("\"{}\"", bytes.escape_ascii()),
+        _ => quoted(bytes),
     };
     let shown = message.fields.iter().filter(|(name, _)| is_shown(&name.0));
     let fields = shown.map(|(name, value)| format!("{}={}", text(name), text(value)));

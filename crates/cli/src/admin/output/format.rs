@@ -57,6 +57,20 @@ pub(crate) fn toned(text: impl Into<String>, tone: Tone) -> Field {
     Field { text: text.into(), tone }
 }
 
+/// Quotes a key or a payload, so that different bytes never look alike. Binary data gets `\xNN` escapes.
+pub(crate) fn quoted(bytes: &[u8]) -> String {
+    let Ok(text) = str::from_utf8(bytes) else { return format!("\"{}\"", bytes.escape_ascii()) };
+    let mut inner = String::with_capacity(text.len());
+    for character in text.chars() {
+        if matches!(character, '"' | '\\') || (character.is_whitespace() && character != ' ') {
+            inner.extend(character.escape_default());
+        } else {
+            inner.push(character);
+        }
+    }
+    format!("\"{}\"", escaped(&inner))
+}
+
 /// Returns the name of an enum variant as it appears in JSON.
 pub(crate) fn wire_name(value: impl serde::Serialize) -> String {
     match serde_json::to_value(value) {
@@ -129,6 +143,13 @@ mod tests {
         assert_eq!(ranges(&ShardSet::from([0, 1, 2, 7, 9, 10])), "0-2,7,9-10");
         assert_eq!(ranges(&ShardSet::new()), "-");
         assert_eq!(ranges(&ShardSet::from([u32::MAX])), u32::MAX.to_string());
+    }
+
+    #[test]
+    fn quoting_keeps_every_byte_apart() {
+        assert_eq!(quoted(b"a  b\t\x08\\t\""), r#""a  b\t\u{8}\\t\"""#);
+        assert_eq!(quoted("a\u{a0}b".as_bytes()), r#""a\u{a0}b""#);
+        assert_eq!([quoted(b"\xff"), quoted(br"\xff")], [r#""\xff""#, r#""\\xff""#]);
     }
 
     #[test]

@@ -1,10 +1,11 @@
 //! Has the owners skip all unfinished messages of one key.
 //!
-//! The coordinator reads no message. It only fixes the end of the backlog in each shard, and stores a
+//! The coordinator moves no message. It only fixes the end of the backlog in each shard, and stores a
 //! request there. The owners have the keys, and know when no handler is running.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use rsc_actors::error::{CoordinatorError, InDoubt, Result};
 use rsc_group_core::{Group, ShardSet};
@@ -14,7 +15,7 @@ use rsc_protocol::key_operations::SkippedBacklog;
 use rsc_protocol::key_requests::{BacklogRequest, Disposal, KeyRequest, MAX_REQUESTS_BYTES};
 use rsc_protocol::keys::{dead_letter_key, shard_key};
 use rsc_protocol::monitoring::{EntryId, FieldText};
-use rsc_protocol::pending::{SkipLimit, SkipRequest, SkipResponse};
+use rsc_protocol::pending::{KeyState, SkipLimit, SkipRequest, SkipResponse};
 use rsc_protocol::search::MessageRef;
 use rsc_protocol::selection::Selection;
 use rsc_store::ShardView;
@@ -22,11 +23,17 @@ use tokio::time::Instant;
 
 use super::requests::{MAX_REQUESTER_CHARS, MAX_WAIT, POLL_INTERVAL, for_each_shard, list_full};
 use crate::admin::validate::require_reason;
-use crate::data::scan::newest_id;
+use crate::data::scan::{Budget, Scan, newest_id};
 use crate::data::stream::failed;
 use crate::data::{DataOperations, selection};
 use crate::query::key_status::{self, KeyViews};
+use crate::query::search::has_finished_key;
+use crate::stream::dead_letter::Parsed;
 use crate::stream::groups::load_group;
+
+/// An older unfinished message would have put its key into its owner's list, or made the shard late.
+const UNLISTED_AGE_MS: i64 = 60_000;
+const MAX_COUNT_TIME: Duration = Duration::from_secs(2);
 
 /// One request to skip a key's backlog.
 struct BacklogSkip {
@@ -39,6 +46,13 @@ struct BacklogSkip {
 
 /// The ID in each shard up to which the key's messages are skipped.
 type LastIds = BTreeMap<u32, EntryId>;
+
+/// The part of the shards that a request covers.
+struct Extent {
+    last_ids: LastIds,
+    /// Whether the group has acknowledged all messages in it, whatever their keys.
+    is_finished: bool,
+}
 
 impl DataOperations {
     /// Handles a [skip](Self::skip) that has `backlog`.
@@ -109,15 +123,19 @@ impl BacklogSkip {
         let views = self.data.read_key_views(&group, confirmed.as_ref(), &self.key).await?;
         let status = views.status(&group, &self.key);
         let shards = confirmed.unwrap_or_else(|| views.shards_of_key(&group, &self.key));
-        let last_ids = self.last_ids(&shards, limit).await?;
+        let Extent { last_ids, is_finished } = self.extent(&shards, limit).await?;
+        // A request that cancels is in a hurry.
+        let may_be_idle = status.state == KeyState::Ok && views.are_keys_routed() && !self.cancels_call;
+        let is_empty = is_finished || (may_be_idle && self.has_finished_recent_messages(&group).await?);
         // The search may have taken long enough for a resize or a handoff.
         let group = load_group(&self.data.catalog, &self.group).await?;
         self.data.check_owners(&group, &shards).await?;
         let dead_letter_key = dead_letter_key(&self.group);
-        if self.disposal != Disposal::Discard {
+        let last_dead_letter = match self.disposal {
+            Disposal::Discard => None,
             // Fails if the key has another type.
-            newest_id(storage, &dead_letter_key).await?;
-        }
+            Disposal::DeadLetter { .. } => Some(newest_id(storage, &dead_letter_key).await?),
+        };
 
         let being_read = key_status::shards_being_read(&group);
         let unfinished = if dry_run {
@@ -130,11 +148,18 @@ impl BacklogSkip {
         let to_reference = |(&shard_index, &id)| MessageRef { id, shard_index };
         let confirmed = SkipLimit { only: None, last_ids: Some(last_ids.iter().map(to_reference).collect()) };
         // No owner has counted the messages of a key that is not listed.
-        let waiting = status.waiting.filter(|_| !status.shards.is_empty());
+        let waiting = if is_empty { Some(0) } else { status.waiting.filter(|_| !status.shards.is_empty()) };
+        let is_finished = !dry_run && unfinished.is_empty();
+        let skipped = match last_dead_letter {
+            _ if is_empty && !dry_run => Some(0),
+            Some(after) if is_finished => self.count_dead_letters(after, &last_ids).await,
+            _ => None,
+        };
         let backlog = SkippedBacklog {
             waiting,
-            is_lower_bound: status.is_lower_bound || waiting.is_none(),
-            is_finished: !dry_run && unfinished.is_empty(),
+            skipped,
+            is_lower_bound: !is_empty && (status.is_lower_bound || waiting.is_none()),
+            is_finished,
             shards_without_owner: unfinished
                 .into_iter()
                 .filter(|shard| !being_read.contains(*shard))
@@ -143,7 +168,7 @@ impl BacklogSkip {
         let mut warnings = Vec::new();
         // Applications cancel routinely, and mostly before an owner has listed the key.
         let is_routine = self.cancels_call && !dry_run;
-        if backlog.is_lower_bound && !is_routine {
+        if backlog.is_lower_bound && skipped.is_none() && !is_routine {
             warnings.push(
                 "the number of the key's messages is unknown and can be large, because the request also covers \
                  unread ones; the consumers log how many they skip"
@@ -167,11 +192,44 @@ impl BacklogSkip {
         })
     }
 
+    /// Returns whether a key that is `OK` is certain to have no message that has just been published.
+    async fn has_finished_recent_messages(&self, group: &Group) -> Result<bool> {
+        let storage = &self.data.storage;
+        let since = storage.redis_time(self.group.stream_prefix()).await?.plus(-UNLISTED_AGE_MS);
+        let lowest = EntryId { milliseconds: since.as_millis().unsigned_abs(), sequence: 0 };
+        has_finished_key(storage, group, self.key.as_ref(), lowest).await
+    }
+
+    /// Counts the key's dead letters `after` an ID whose messages the request covers.
+    ///
+    /// Returns `None` if that fails or takes too long. It also does if there are none, because the consumers
+    /// may have a dead-letter stream of their own.
+    async fn count_dead_letters(&self, after: EntryId, last_ids: &LastIds) -> Option<u64> {
+        let dead_letter_key = dead_letter_key(&self.group);
+        let is_covered = |parsed: &Parsed<'_>| {
+            let last_id = parsed.shard.and_then(|shard| last_ids.get(&shard).copied());
+            parsed.key == Some(self.key.as_ref())
+                && parsed.source_id.zip(last_id).is_some_and(|(id, last)| id <= last)
+        };
+        let mut scan = Scan::new(&self.data.storage, &dead_letter_key, after.next()?, EntryId::MAX);
+        let mut budget = Budget::lasting(MAX_COUNT_TIME);
+        let mut count = 0;
+        while !scan.is_complete() {
+            if budget.is_spent() {
+                return None;
+            }
+            let page = scan.next_page(&mut budget).await.ok()?;
+            let dead_letters = page.iter().filter_map(|message| Parsed::of(&self.group, message));
+            count += dead_letters.filter(|parsed| is_covered(parsed)).count() as u64;
+        }
+        (count > 0).then_some(count)
+    }
+
     /// Returns the present end of each of `shards`, or else the ends that the caller has confirmed.
     ///
     /// A shard that has joined the read set since the dry run has only later messages, and one that has left
     /// it has no unfinished ones. Neither needs a request.
-    async fn last_ids(&self, shards: &ShardSet, limit: Option<&BTreeSet<MessageRef>>) -> Result<LastIds> {
+    async fn extent(&self, shards: &ShardSet, limit: Option<&BTreeSet<MessageRef>>) -> Result<Extent> {
         let prefix = self.group.stream_prefix();
         let name = self.group.consumer_group();
         let messages = self.data.storage.messages()?;
@@ -179,6 +237,7 @@ impl BacklogSkip {
         let confirmed: Option<LastIds> =
             limit.map(|limit| limit.iter().map(|last| (last.shard_index, last.id)).collect());
         let mut last_ids = LastIds::new();
+        let mut is_finished = true;
         for (shard, view) in views.map_err(failed("read the last IDs", prefix))? {
             let ShardView::Stream(stream) = view else { continue };
             let Some(reader) = stream.groups.iter().find(|reader| reader.consumer_group == name) else {
@@ -197,8 +256,9 @@ impl BacklogSkip {
                 return Err(CoordinatorError::invalid(message).with_hint("repeat the dry run"));
             }
             last_ids.insert(shard, last_id.min(present));
+            is_finished &= reader.pending == 0 && reader.cursor >= last_id.min(present);
         }
-        Ok(last_ids)
+        Ok(Extent { last_ids, is_finished })
     }
 
     /// Returns whether any master is known to be at `maxmemory`.

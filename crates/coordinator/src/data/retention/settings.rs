@@ -7,7 +7,9 @@ use futures_util::StreamExt;
 use rsc_actors::error::{CoordinatorError, InDoubt, Result};
 use rsc_actors::storage::Storage;
 use rsc_actors::storage::catalog::Catalog;
+use rsc_group_core::check_plan;
 use rsc_protocol::ShardRef;
+use rsc_protocol::plan::PlanLimit;
 use rsc_protocol::streams::{
     Retention, RetentionHoldReason, RetentionHolder, RetentionRequest, RetentionResponse,
 };
@@ -82,14 +84,22 @@ async fn preview_and_store(
     retention: Retention,
     request: RetentionRequest,
 ) -> Result<(Retention, RetentionResponse)> {
-    let RetentionRequest { requested_by, reason, dry_run, .. } = request;
+    let RetentionRequest { requested_by, reason, dry_run, plan, .. } = request;
     let stream = load_changeable(&data.catalog, prefix).await?;
     let current = stream.settings.retention();
-    let response = RetentionResponse { dry_run, ..preview(&data.storage, prefix, stream, retention).await? };
+    let confirm_with = dry_run.then(|| plan_limit(&stream, retention).into());
+    let response = RetentionResponse {
+        dry_run,
+        confirm_with,
+        ..preview(&data.storage, prefix, stream, retention).await?
+    };
     if dry_run {
         return Ok((current, response));
     }
-    let result = data.locks.locked(prefix, |token| store(&data.catalog, prefix, token, retention)).await;
+    let result = data
+        .locks
+        .locked(prefix, |token| store(&data.catalog, prefix, token, retention, plan.as_ref()))
+        .await;
     metrics::admin_operation("retention", &result);
     let previous = result.inspect_err(|error| error.log_admin_failure("retention", prefix, &requested_by))?;
     let Retention { window_ms, is_default } = retention;
@@ -106,14 +116,24 @@ async fn load_changeable(catalog: &Catalog, prefix: &str) -> Result<Stream> {
     Ok(stream)
 }
 
+/// Ties a plan to the setting that it replaces, and to the groups that hold messages back.
+///
+/// It does not limit the number of messages, because a window goes on trimming them.
+fn plan_limit(stream: &Stream, requested: Retention) -> PlanLimit {
+    let groups = stream.readable_groups().map(|group| (group.key.consumer_group(), group.created_at));
+    PlanLimit::of(&(Vec::from_iter(groups), stream.settings.retention(), requested))
+}
+
 /// Stores the setting and returns the previous one.
 async fn store(
     catalog: &Catalog,
     prefix: &str,
     token: MutexToken,
     retention: Retention,
+    confirmed: Option<&PlanLimit>,
 ) -> Result<Retention> {
     let stream = load_changeable(catalog, prefix).await?;
+    check_plan(confirmed, &plan_limit(&stream, retention), format!("stream {prefix}"))?;
     let previous = stream.settings.retention();
     // Only a retention pass needs the names of the groups.
     let groups = match retention.window_ms {

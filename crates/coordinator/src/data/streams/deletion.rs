@@ -13,10 +13,11 @@ use rsc_actors::Request;
 use rsc_actors::error::{CoordinatorError, InDoubt, Result};
 use rsc_actors::runtime::time::millis;
 use rsc_actors::storage::Storage;
-use rsc_group_core::{ShardSet, StoreVersion, lifecycle};
+use rsc_group_core::{ShardSet, StoreVersion, check_plan, lifecycle};
 use rsc_protocol::admin::DeleteGroupRequest;
 use rsc_protocol::keys::{dead_letter_key, shard_key};
 use rsc_protocol::monitoring::EntryId;
+use rsc_protocol::plan::PlanLimit;
 use rsc_protocol::streams::{DeleteStreamRequest, DeleteStreamResponse, UnreadMessages};
 use rsc_protocol::{ErrorBody, ErrorCode, GroupKey};
 use rsc_store::{
@@ -35,11 +36,16 @@ use crate::stream::stream_lock;
 
 /// Dead letters read and deleted at a time.
 const DEAD_LETTERS_PER_PAGE: usize = 500;
+/// A stream counts as still being written for this long after a message, in milliseconds. If messages
+/// are further apart, an operator has time to confirm a plan between two of them.
+const RECENT_WRITE_MS: u64 = 10_000;
 
 /// The groups and keys that a request would delete.
 struct Plan {
     deletion: StreamDeletion,
     response: DeleteStreamResponse,
+    /// What the deletion would destroy now.
+    limit: PlanLimit,
     /// Why the request is not allowed.
     rejection: Option<CoordinatorError>,
 }
@@ -76,10 +82,14 @@ async fn plan_or_delete(
 ) -> Result<DeleteStreamResponse> {
     if request.dry_run {
         let stream = Stream::load(&data.catalog, prefix).await?;
-        let Plan { response, rejection, .. } = plan(&data.storage, prefix, &stream, request).await?;
+        let Plan { response, mut limit, rejection, .. } =
+            plan(&data.storage, prefix, &stream, request).await?;
         let rejection = check(&stream, request.force).err().or(rejection);
         let rejection = rejection.map(|error| ErrorBody::new(error.code, error.to_string()));
-        return Ok(DeleteStreamResponse { rejection, ..response });
+        if response.is_being_written {
+            limit.last_ids = None;
+        }
+        return Ok(DeleteStreamResponse { rejection, confirm_with: Some(limit.into()), ..response });
     }
     let result = data.locks.locked(prefix, |token| start(data, prefix, token, request)).await;
     metrics::admin_operation("delete_stream", &result);
@@ -108,7 +118,8 @@ async fn start(
 ) -> Result<DeleteStreamResponse> {
     let stream = Stream::load(&data.catalog, prefix).await?;
     check(&stream, request.force)?;
-    let Plan { deletion, response, rejection } = plan(&data.storage, prefix, &stream, request).await?;
+    let Plan { deletion, response, limit, rejection } = plan(&data.storage, prefix, &stream, request).await?;
+    check_plan(request.plan.as_ref(), &limit, format!("stream {prefix}"))?;
     if let Some(rejection) = rejection {
         return Err(rejection);
     }
@@ -178,9 +189,28 @@ async fn plan(
         return Err(CoordinatorError::no_stream(prefix));
     }
     let DeleteStreamRequest { requested_by, reason, delete_data, .. } = request.clone();
+    let mut limit =
+        PlanLimit { has_members: response.live_members > 0, ..PlanLimit::of(&(&groups, delete_data)) };
+    if delete_data {
+        // Counting the dead letters can take long, and producers do not wait for the stream's mutex.
+        let shards = find_shards(storage, prefix, stream).await?;
+        response.messages = shards.values().map(|view| view.length).sum();
+        response.is_being_written = is_being_written(storage, prefix, &shards).await?;
+        limit = limit.up_to(shards.iter().map(|(shard, view)| (*shard, view.last_generated_id)));
+    }
     let shards = shards.into_keys().collect();
     let deletion = StreamDeletion { groups, shards, delete_data, requested_by, reason };
-    Ok(Plan { deletion, response, rejection })
+    Ok(Plan { deletion, response, limit, rejection })
+}
+
+/// Returns whether one of `shards` has just got a message, so that more are likely before a confirmation.
+pub(super) async fn is_being_written(
+    storage: &Storage,
+    prefix: &str,
+    shards: &BTreeMap<u32, Box<StreamView>>,
+) -> Result<bool> {
+    let now_ms = storage.redis_time(prefix).await?.as_millis().unsigned_abs();
+    Ok(shards.values().any(|view| view.last_generated_id.milliseconds.abs_diff(now_ms) < RECENT_WRITE_MS))
 }
 
 /// Returns the shard keys that belong to the stream (protocol: "Managed keys").
@@ -240,7 +270,7 @@ fn check_readers(prefix: &str, stream: &Stream, shards: &BTreeMap<u32, Box<Strea
 }
 
 /// Adds the backlog of one shard to `totals`. A `required` group that is missing has read nothing.
-fn count_unread<'a>(
+pub(super) fn count_unread<'a>(
     view: &'a StreamView,
     required: Vec<&'a String>,
     totals: &mut BTreeMap<String, UnreadMessages>,
@@ -350,6 +380,7 @@ pub(crate) async fn finish(data: &DataOperations, prefix: &str, token: MutexToke
                 reason: reason.clone(),
                 force: true,
                 from_redis: false,
+                plan: None,
             };
             stream_lock::renew(&data.storage, prefix, &token).await?;
             match data.actors.submit(&group, Request::Delete(request)).await {

@@ -47,7 +47,7 @@ impl DataOperations {
             summarize(self, prefix, groups, settings)
         });
         let streams = stream::iter(summaries).buffered(MAX_IN_FLIGHT).try_collect().await.map_err(&failed)?;
-        Ok(StreamList { streams, next })
+        Ok(StreamList { streams, next, memory: Vec::new() })
     }
 }
 
@@ -98,6 +98,7 @@ async fn summarize(
         length: None,
         memory_bytes: None,
         publish_rate: None,
+        history_from: None,
         retention_window_ms: settings.retention_window_ms,
         retention_is_default: settings.is_default_retention,
         settings_are_unreadable,

@@ -10,12 +10,15 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use rsc_actors::error::{CoordinatorError, InDoubt, Result};
 use rsc_actors::storage::{Storage, retained};
 use rsc_actors::{Request, Response};
+use rsc_group_core::check_plan;
 use rsc_protocol::admin::{DeleteGroupRequest, GroupRemoval, GroupResponse};
 use rsc_protocol::keys::shard_key;
+use rsc_protocol::plan::PlanLimit;
+use rsc_protocol::streams::UnreadMessages;
 use rsc_protocol::{ErrorCode, GroupKey, ShardSet, Timestamp};
 use rsc_store::{MutexToken, StreamView};
 
-use super::deletion::find_shards;
+use super::deletion::{count_unread, find_shards, is_being_written};
 use crate::admin::warnings;
 use crate::data::DataOperations;
 use crate::data::stream::{MAX_IN_FLIGHT, Stream, failed};
@@ -61,6 +64,19 @@ async fn remove(
     }
     let discarded = warnings::of_removal(storage.messages()?, group, &shards).await;
 
+    let backlog = count_backlog(&views, &shards, group);
+    let is_being_written = is_being_written(storage, prefix, &views).await?;
+    // The actor checks the rest of the plan, which concerns the group's metadata.
+    let with_backlog = |limit: PlanLimit| {
+        let ends = views.iter().filter(|(shard, _)| shards.contains(**shard));
+        let limit = limit.up_to(ends.map(|(shard, view)| (*shard, view.last_generated_id)));
+        PlanLimit { max_messages: Some(backlog.undelivered + backlog.pending), ..limit }
+    };
+    let confirmed = request.plan.as_ref().filter(|_| !request.dry_run);
+    if let Some(confirmed) = confirmed {
+        check_plan(Some(confirmed), &with_backlog(confirmed.clone()), format!("group {group}"))?;
+    }
+
     // Only the actor can tell that there is no such group, because the index may lack it.
     let deleted = match data.actors.submit(group, Request::Delete(request.clone())).await {
         Ok(Response::Deleted(response)) => Some(*response),
@@ -68,6 +84,19 @@ async fn remove(
         Err(error) if error.code == ErrorCode::GroupNotFound && !shards.is_empty() => None,
         Err(error) => return Err(error),
     };
+    let without_metadata = PlanLimit::of(&"unmanaged");
+    if deleted.is_none() {
+        check_plan(confirmed, &without_metadata, format!("group {group}"))?;
+    }
+    let confirm_with = request.dry_run.then(|| {
+        let of_metadata = deleted.as_ref().and_then(|deleted| deleted.confirm_with.as_ref()?.plan.clone());
+        let mut limit = of_metadata.unwrap_or(without_metadata);
+        if !is_being_written {
+            limit = with_backlog(limit);
+            limit.max_messages = limit.max_messages.filter(|_| !backlog.undelivered_is_at_least);
+        }
+        limit.into()
+    });
     if !request.dry_run {
         let destroyed = destroy(storage, group, views.into_keys().collect(), &token).await;
         destroyed.map_err(|error| error.with_in_doubt(InDoubt::Removal(group.clone())))?;
@@ -76,7 +105,7 @@ async fn remove(
         data.retention_changed.notify_one();
     }
 
-    let removal = Some(Box::new(GroupRemoval { shards, unmanaged: deleted.is_none() }));
+    let removal = Some(Box::new(GroupRemoval { shards, unmanaged: deleted.is_none(), is_being_written }));
     let mut response = deleted.unwrap_or_else(|| GroupResponse {
         stream_prefix: prefix.to_owned(),
         consumer_group: group.consumer_group().to_owned(),
@@ -84,7 +113,25 @@ async fn remove(
         ..GroupResponse::default()
     });
     response.warnings.extend(discarded);
-    Ok(GroupResponse { removal, ..response })
+    if request.dry_run && is_being_written {
+        let warning = "the stream is still being written: the group also gives up the messages that arrive \
+                       until it is removed";
+        response.warnings.push(warning.to_owned());
+    }
+    Ok(GroupResponse { removal, confirm_with, ..response })
+}
+
+/// Counts the messages in `shards` that the Redis consumer group has not acknowledged.
+fn count_backlog(
+    views: &BTreeMap<u32, Box<StreamView>>,
+    shards: &ShardSet,
+    group: &GroupKey,
+) -> UnreadMessages {
+    let mut totals = BTreeMap::new();
+    for view in shards.iter().filter_map(|shard| views.get(&shard)) {
+        count_unread(view, Vec::new(), &mut totals);
+    }
+    totals.remove(group.consumer_group()).unwrap_or_default()
 }
 
 /// Returns the shards that have the Redis consumer group. Fails if it may be someone else's.

@@ -1,14 +1,16 @@
 //! Recreates missing shard keys and Redis consumer groups.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use rsc_actors::error::{CoordinatorError, InDoubt, Result};
 use rsc_actors::storage::catalog::Catalog;
 use rsc_actors::storage::provision::provision;
-use rsc_group_core::{Group, ShardSet};
+use rsc_group_core::{Group, ShardSet, check_plan};
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::lag::{GroupRepair, RepairRequest, RepairResponse};
 use rsc_protocol::names::check_stream_prefix;
+use rsc_protocol::plan::PlanLimit;
 use rsc_protocol::{ErrorCode, GroupKey};
 use rsc_store::{MutexToken, PendingOperation, PendingWork, ShardSample};
 
@@ -34,7 +36,8 @@ impl DataOperations {
         check_request(&request.requested_by, Some(&request.reason))?;
         self.storage.messages()?;
         if request.dry_run {
-            return plan(&self.catalog, prefix).await;
+            let plan = plan(&self.catalog, prefix).await?;
+            return Ok(RepairResponse { confirm_with: Some(plan_limit(&plan).into()), ..plan });
         }
         let in_doubt = Some(InDoubt::Repair(prefix.to_owned()));
         let data = Arc::clone(self);
@@ -49,10 +52,10 @@ async fn lock_and_repair(
     prefix: &str,
     request: RepairRequest,
 ) -> Result<RepairResponse> {
-    let RepairRequest { requested_by, reason, .. } = request;
+    let RepairRequest { requested_by, reason, plan: confirmed, .. } = request;
     let operation = PendingOperation { work: PendingWork::Repair, requested_by, reason };
     let in_doubt = InDoubt::Repair(prefix.to_owned());
-    let work = |token| apply(&data.catalog, prefix, token);
+    let work = |token| apply(&data.catalog, prefix, token, confirmed.as_ref());
     let result = pending::run(data, prefix, &operation, in_doubt, work).await;
     metrics::admin_operation("repair", &result);
     let PendingOperation { requested_by, reason, .. } = &operation;
@@ -66,8 +69,14 @@ async fn lock_and_repair(
 }
 
 /// Creates what is missing while `token` holds the stream mutex.
-pub(crate) async fn apply(catalog: &Catalog, prefix: &str, token: MutexToken) -> Result<RepairResponse> {
+pub(crate) async fn apply(
+    catalog: &Catalog,
+    prefix: &str,
+    token: MutexToken,
+    confirmed: Option<&PlanLimit>,
+) -> Result<RepairResponse> {
     let plan = plan(catalog, prefix).await?;
+    check_plan(confirmed, &plan_limit(&plan), format!("stream {prefix}"))?;
     let groups = load_stream_groups(catalog, prefix).await?;
     let layout = groups.iter().map(|group| group.ordering.layout).max_by_key(|layout| layout.epoch);
     for (repaired, GroupRepair { consumer_group, shards, .. }) in plan.groups.iter().enumerate() {
@@ -88,6 +97,12 @@ pub(crate) async fn apply(catalog: &Catalog, prefix: &str, token: MutexToken) ->
     Ok(RepairResponse { dry_run: false, ..plan })
 }
 
+/// Ties a plan to what it recreates. The number of messages to read may grow.
+fn plan_limit(plan: &RepairResponse) -> PlanLimit {
+    let groups = plan.groups.iter().map(|group| (&group.consumer_group, &group.shards));
+    PlanLimit::of(&(&plan.created_shards, groups.collect::<BTreeMap<_, _>>()))
+}
+
 async fn plan(catalog: &Catalog, prefix: &str) -> Result<RepairResponse> {
     let groups = load_stream_groups(catalog, prefix).await?;
     if groups.is_empty() {
@@ -98,6 +113,7 @@ async fn plan(catalog: &Catalog, prefix: &str) -> Result<RepairResponse> {
         dry_run: true,
         created_shards: ShardSet::new(),
         groups: Vec::new(),
+        confirm_with: None,
     };
     // An unfinished creation provisions its own shards.
     let groups: Vec<&Group> = groups.iter().filter(|group| !group.provisioning_pending).collect();

@@ -142,12 +142,15 @@ impl Sampler {
             .count()
     }
 
-    /// Adds a stream's size and publish rate, from the first of its groups with a current sample.
+    /// Adds a stream's size, publish rate and start of history, from the first of its groups with a current sample.
     pub fn complete_stream(&self, stream: &mut StreamSummary) {
         let keys =
             stream.consumer_groups.iter().filter_map(|name| GroupKey::new(&stream.stream_prefix, name).ok());
-        let is_current = |lag: &GroupLag| lag.total.is_some() && !lag.stale;
-        if let Some(lag) = keys.map(|key| self.summary(&key)).find(is_current) {
+        let mut summaries = keys.map(|key| (self.summary(&key), key));
+        if let Some((lag, key)) = summaries.find(|(lag, _)| lag.total.is_some() && !lag.stale) {
+            stream.history_from = self.groups.get(&key).and_then(|entry| {
+                entry.sample.as_ref()?.shards.iter().filter_map(|(_, shard)| shard.history_from()).max()
+            });
             stream.length = lag.total.map(|total| total.length);
             stream.memory_bytes = lag.total.and_then(|total| total.memory_bytes);
             stream.publish_rate = lag.publish_rate;

@@ -153,6 +153,14 @@ impl ShardState {
         }
     }
 
+    /// Returns the time from which the shard has every message, if the sample shows that it has lost some.
+    pub(crate) fn history_from(&self) -> Option<Timestamp> {
+        let is_trimmed = self.backlog.is_some_and(|backlog| backlog.entries_added > Some(backlog.length));
+        let start = self.first_id.or(self.last_generated_id).filter(|_| is_trimmed);
+        let last_gap = start.max(self.max_deleted_id.filter(|id| *id > EntryId::MIN))?;
+        Some(Timestamp::from_millis(i64::try_from(last_gap.milliseconds).ok()?))
+    }
+
     /// Returns `skipped`, unless Redis may have lost count of deliveries before the sample `stream`.
     fn comparable_skipped(&self, stream: &StreamSample) -> Option<u64> {
         self.skipped.filter(|_| stream.counter_scope.continues(self.counter_scope))

@@ -18,7 +18,7 @@ use rsc_actors::storage::Storage;
 use rsc_group_core::{Group, ShardSet};
 use rsc_protocol::keys::dead_letter_key;
 use rsc_protocol::monitoring::EntryId;
-use rsc_protocol::search::SearchResponse;
+use rsc_protocol::search::{MessageState, SearchResponse};
 use rsc_store::{MessageStore, ShardView, StoreError};
 
 use self::cursor::{Cursor, Ends, Notes, Position, Progress};
@@ -42,6 +42,38 @@ pub struct SearchQuery {
     pub with_states: bool,
     /// `next` or `follow` of an earlier response.
     pub cursor: Option<String>,
+}
+
+/// Returns whether one step of a search proves that `group` has finished the key's messages from `lowest` on.
+pub(crate) async fn has_finished_key(
+    storage: &Storage,
+    group: &Group,
+    key: &[u8],
+    lowest: EntryId,
+) -> Result<bool> {
+    // A key is processed in order, so its newest message decides.
+    let query = SearchQuery {
+        key: key.to_vec(),
+        lowest,
+        highest: EntryId::MAX,
+        limit: 1,
+        with_states: true,
+        cursor: None,
+    };
+    let search = Search::new(storage.messages()?, group, &query)?;
+    let found = search.run(storage, &BTreeMap::new()).await;
+    let found =
+        found.map_err(|error| CoordinatorError::store_logged(&error, "search", &group.key.hash_tag()))?;
+    Ok(match found.messages.first() {
+        Some(newest) => {
+            newest.status.only_group.is_none()
+                && matches!(
+                    newest.status.state,
+                    Some(MessageState::Acknowledged | MessageState::DeadLettered)
+                )
+        }
+        None => found.next.is_none(),
+    })
 }
 
 /// A query, and the group that it is about.
@@ -126,6 +158,8 @@ impl<'a> Search<'a> {
             total,
             next: result.has_more.then(|| Cursor::Next(progress).encode()),
             follow,
+            from_time: None,
+            to_time: None,
         })
     }
 

@@ -69,8 +69,12 @@ fn unverifiable_eviction_is_in_doubt() {
         let coordinator = start(without_ticks(), &store);
         create(&coordinator, &orders(), 1).await;
         MemberState::new("m1").heartbeat_ok(&coordinator, &orders()).await;
-        let request =
-            || EvictRequest { requested_by: "test".into(), reason: "a test".into(), dry_run: false };
+        let request = || EvictRequest {
+            requested_by: "test".into(),
+            reason: "a test".into(),
+            dry_run: false,
+            plan: None,
+        };
         store.fail_next("lock_and_load", Fault::Pass);
         store.fail_next("lock_and_load", Fault::NotSent);
         store.fail_next("commit", Fault::ReplyLost);

@@ -149,6 +149,7 @@ mod real_time {
             .await;
             wait_for_migration(&coordinator, &groups, &id, 0, MigrationState::Deprecated).await;
             let rollback = RollbackRequest {
+                plan: None,
                 requested_by: "test".into(),
                 reason: "a test".into(),
                 reject_if_blocked: false,

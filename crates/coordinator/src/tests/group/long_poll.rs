@@ -162,7 +162,8 @@ fn eviction_ends_long_poll() {
         let coordinator = start(long_interval(), &memory_store());
         create(&coordinator, &orders(), 2).await;
         let [a, b] = park_two_readers(&coordinator).await;
-        let request = EvictRequest { requested_by: "test".into(), reason: "a test".into(), dry_run: false };
+        let request =
+            EvictRequest { requested_by: "test".into(), reason: "a test".into(), dry_run: false, plan: None };
         coordinator.groups().evict(&orders(), "a", request).await.unwrap();
         let response = a.await.unwrap().1.unwrap();
         assert_eq!(response.status, Status::FencedMemberEpoch);
