@@ -68,7 +68,10 @@ fn own_severity(lag: &GroupLag) -> Severity {
     let is_full_node = |problem: &Problem| {
         problem.kind == ProblemKind::RedisMemory && problem.is_error() && problem.shards.is_empty()
     };
-    lag.problems.iter().find(|problem| !is_full_node(problem)).map_or(Severity::Info, |problem| problem.severity)
+    lag.problems
+        .iter()
+        .find(|problem| !is_full_node(problem))
+        .map_or(Severity::Info, |problem| problem.severity)
 }
 
 fn add_up(coordinator: &Coordinator, omitted: &[GroupKey], listed: &[GroupResponse]) -> OmittedGroups {
