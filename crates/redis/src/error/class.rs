@@ -1,4 +1,4 @@
-//! What each error reply of Redis and Valkey means for the caller.
+//! Classifies the error replies of Redis and Valkey.
 
 /// The cause of an error reply. The coordinator, its tools and the clients all decide by it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
