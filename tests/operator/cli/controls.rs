@@ -64,7 +64,7 @@ async fn seek_accepts_a_future_id_only_if_the_shards_have_reached_it() {
         ("99999999999999-1 --shard 0", 2, "is in the future"),
         ("18446744073709551615-0 --shard 0", 2, "is in the future"),
         ("99999999999999-0 --shard 0", 0, "skips 0"),
-        ("5-0", 0, "skips 0"),
+        ("1700000000000-0", 0, "skips 0"),
     ] {
         expect(&cli, &format!("seek orders g --to {to} --reason r --dry-run"), code, text).await;
     }

@@ -140,6 +140,7 @@ async fn resize_and_rollback_apply_only_to_the_stream_of_their_plan() {
     let fixture = Fixture::new().await;
     let path = format!("{STREAM}/scale");
     let growth = fixture.plan("POST", &path, json!({"targetShardCount": 3})).await;
+    fixture.stream.scale(4).await;
     fixture.stream.settle_at(4).await;
     growth.expect_outdated("has changed").await;
 
