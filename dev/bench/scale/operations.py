@@ -34,6 +34,8 @@ READ_COMMANDS = [
     *("tail orders", "tail orders --since earliest", "tail orders billing --key acme"),
     "repair index --config rsc.toml",
 ]
+# The coordinator caches these reads for a moment, so only their first run shows the cost.
+CACHED = ["ordering", "offsets", "history", "pending", "messages", "events", "tail"]
 # They run once, in this order, and reach the routes that change something.
 CHANGING_COMMANDS = [
     "backup backup.jsonl --config rsc.toml",
@@ -138,14 +140,18 @@ def join(deployment: Deployment) -> None:
             pass
 
 
+def is_uncached(name: str) -> bool:
+    return not any(word in name for word in CACHED)
+
+
 def operations(deployment: Deployment) -> Iterator[Operation]:
     yield Operation("console overview", lambda: poll_overview(deployment), True)
-    yield Operation("console group", lambda: poll_group(deployment), True)
+    yield Operation("console group", lambda: poll_group(deployment), False)
     for path in READ_ROUTES:
         name = "GET " + path.replace(GROUP, "GROUP")
-        yield Operation(name, lambda path=path: deployment.request("GET", path), True)
+        yield Operation(name, lambda path=path: deployment.request("GET", path), is_uncached(name))
     for line in READ_COMMANDS:
-        yield Operation(f"rsc {line}", lambda line=line: deployment.run(line), True)
+        yield Operation(f"rsc {line}", lambda line=line: deployment.run(line), is_uncached(line))
     yield Operation("join", lambda: join(deployment), False)
     for line in CHANGING_COMMANDS:
         name = "rsc " + line.removesuffix(" --yes --reason bench")
