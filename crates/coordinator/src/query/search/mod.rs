@@ -61,7 +61,7 @@ pub(crate) async fn has_finished_key(
         cursor: None,
     };
     let search = Search::new(storage.messages()?, group, &query)?;
-    let found = search.run(storage, &BTreeMap::new()).await;
+    let found = search.run(storage, &SavedNotes::default(), &BTreeMap::new()).await;
     let found =
         found.map_err(|error| CoordinatorError::store_logged(&error, "search", &group.key.hash_tag()))?;
     Ok(match found.messages.first() {
