@@ -162,6 +162,23 @@ async fn manages_streams_and_messages() {
 }
 
 #[tokio::test]
+async fn binds_plans_and_shows_exact_current_data() {
+    let mut browser = Browser::start();
+    for case in ["plans", "refresh", "values", "empty_views"] {
+        let redis = RedisServer::start();
+        let daemon = Daemon::redis(&redis).lease(600_000, 600_000).start();
+        browser.run(case, &daemon.url(), async |command| execute_json(&redis, command)).await;
+    }
+    browser.stop().await;
+}
+
+/// Runs a Redis command whose words are a JSON array.
+fn execute_json(redis: &RedisServer, command: &str) {
+    let words: Vec<String> = serde_json::from_str(command).unwrap();
+    redis.exec(&Vec::from_iter(words.iter().map(String::as_str)));
+}
+
+#[tokio::test]
 async fn is_safe_and_accessible() {
     let mut browser = Browser::start();
     shows_actions_only_to_writers(&mut browser).await;
@@ -430,10 +447,7 @@ async fn pictures_for_the_documentation() {
             row if row.starts_with("list ") => {
                 list_key(&redis, "payment-events:{payment-events:0}:ledger:mailbox", &row["list ".len()..]);
             }
-            command => {
-                let words: Vec<String> = serde_json::from_str(command).unwrap();
-                redis.exec(&Vec::from_iter(words.iter().map(String::as_str)));
-            }
+            command => execute_json(&redis, command),
         })
         .await;
     browser.stop().await;

@@ -22,7 +22,7 @@ try {
   for await (const line of input) {
     const [name, url] = line.split(" ");
     const { default: run, options } = await import(`./cases/${name}.mjs`);
-    await browser.reset();
+    await browser.reset(options);
     page = await browser.page(options);
     await run({ page, url, ask, browser, until });
     assert.deepEqual(browser.errors, [], "browser errors");

@@ -2,15 +2,21 @@
 
 import { observeDateHeader } from "./clock.js";
 
-const BASE = new URL("coord/v1/", document.baseURI.split("#")[0]);
+const BASE = new URL("coord/v1/", document.baseURI);
 const TOKEN_KEY = "rsc-token";
 const READ_TIMEOUT_MS = 20_000;
 /** Changing many messages at once takes longer than any read. */
 const CHANGE_TIMEOUT_MS = 60_000;
+const TOP_GROUPS = 250;
 const PAGE_SIZE = 1_000;
 
 /** A failed request. `status` is 0 if no response arrived. */
 export class ApiError extends Error {
+  /**
+   * @param {number} status
+   * @param {{errorCode: string, message: string, inDoubt?: boolean}} body
+   * @param {string | null} requestId
+   */
   constructor(status, body, requestId) {
     super(body.message);
     this.status = status;
@@ -22,11 +28,15 @@ export class ApiError extends Error {
 
 let unauthorizedHandler = () => {};
 
-/** Sets the handler for 401 responses. */
+/**
+ * Sets the handler for 401 responses.
+ * @param {() => void} handler
+ */
 export function onUnauthorized(handler) {
   unauthorizedHandler = handler;
 }
 
+/** @param {string | null} token */
 export function setToken(token) {
   if (token) sessionStorage.setItem(TOKEN_KEY, token);
   else sessionStorage.removeItem(TOKEN_KEY);
@@ -36,31 +46,43 @@ export function hasToken() {
   return sessionStorage.getItem(TOKEN_KEY) !== null;
 }
 
+/** @returns {Record<string, string>} */
 function headers() {
   const token = sessionStorage.getItem(TOKEN_KEY);
   return token ? { authorization: `Bearer ${token}` } : {};
 }
 
-/** Joins path segments, percent-encoding each. */
+/**
+ * Joins path segments, percent-encoding each.
+ * @param {(string | number)[]} segments
+ */
 export function path(...segments) {
   return segments.map((segment) => encodeURIComponent(segment)).join("/");
 }
 
+/**
+ * @param {GroupName} group
+ * @param {(string | number)[]} rest
+ */
 export function monitoringPath(group, ...rest) {
   return `monitoring/${adminPath(group, ...rest)}`;
 }
 
+/**
+ * @param {GroupName} group
+ * @param {(string | number)[]} rest
+ */
 export function adminPath(group, ...rest) {
   return path("streams", group.stream, "groups", group.name, ...rest);
 }
 
-function url(endpoint) {
-  return new URL(endpoint, BASE);
-}
-
 const UNKNOWN_OUTCOME = "; the change may have been applied, so check before retrying";
 
-/** Converts an error response to an `ApiError`. */
+/**
+ * Converts an error response to an `ApiError`.
+ * @param {Response} response
+ * @param {string} method
+ */
 async function responseError(response, method) {
   const requestId = response.headers.get("x-request-id");
   let body = null;
@@ -77,9 +99,19 @@ async function responseError(response, method) {
   return new ApiError(response.status, body, requestId);
 }
 
+/** @typedef {{signal?: AbortSignal, ignoreUnauthorized?: boolean}} Options */
+
+/**
+ * @template [T=unknown]
+ * @param {string} method
+ * @param {string} endpoint
+ * @param {object | null} body
+ * @param {Options} options
+ * @returns {Promise<T>}
+ */
 async function send(method, endpoint, body, { signal, ignoreUnauthorized = false } = {}) {
   // The browser would remove the segment and send the request to another resource.
-  if (/(^|\/)\.\.?(\/|$)/.test(endpoint.split("?")[0])) {
+  if (/(^|\/)\.\.?(\/|$)/.test(endpoint.replace(/\?.*/s, ""))) {
     throw new ApiError(
       400,
       { errorCode: "INVALID_REQUEST", message: "no URL can address the name . or .." },
@@ -91,7 +123,7 @@ async function send(method, endpoint, body, { signal, ignoreUnauthorized = false
   if (signal) signals.push(signal);
   let response;
   try {
-    response = await fetch(url(endpoint), {
+    response = await fetch(new URL(endpoint, BASE), {
       method,
       headers: {
         ...headers(),
@@ -107,13 +139,13 @@ async function send(method, endpoint, body, { signal, ignoreUnauthorized = false
     if (!response.ok) throw await responseError(response, method);
     return await response.json();
   } catch (error) {
-    if (signal?.aborted) throw error;
+    signal?.throwIfAborted();
     if (error instanceof ApiError) {
       if (error.status === 401 && !ignoreUnauthorized) unauthorizedHandler();
       throw error;
     }
     const message =
-      error.name === "TimeoutError"
+      error instanceof Error && error.name === "TimeoutError"
         ? `timed out after ${timeoutMs / 1000} s`
         : "the coordinator is unreachable";
     const suffix = method === "GET" ? "" : UNKNOWN_OUTCOME;
@@ -125,29 +157,63 @@ async function send(method, endpoint, body, { signal, ignoreUnauthorized = false
   }
 }
 
+/**
+ * @template [T=unknown]
+ * @param {string} endpoint
+ * @param {Options} [options]
+ * @returns {Promise<T>}
+ */
 export function get(endpoint, options) {
   return send("GET", endpoint, null, options);
 }
 
-/** Fetches all pages of a list and concatenates their arrays. */
-export async function getAll(endpoint, options, query = {}) {
-  const all = {};
-  const parameters = new URLSearchParams({ limit: PAGE_SIZE, ...query });
-  let after = "";
+/**
+ * Fetches the groups that most need attention, and the totals of the others.
+ * @param {string} prefer Groups whose name contains this text come first.
+ * @param {AbortSignal} signal
+ * @returns {Promise<Api.GroupList>}
+ */
+export function getTopGroups(prefer, signal) {
+  const parameters = new URLSearchParams({ top: String(TOP_GROUPS), prefer });
+  return get(`monitoring/groups?${parameters}`, { signal });
+}
+
+/**
+ * Fetches all pages of the list of groups.
+ * @param {{stream?: string}} query
+ * @param {AbortSignal} signal
+ */
+export async function getGroups(query, signal) {
+  /** @type {Api.GroupList} */
+  const all = { groups: [], missing: [] };
+  const parameters = new URLSearchParams({ limit: String(PAGE_SIZE), ...query });
   for (;;) {
-    const { next, ...page } = await get(`${endpoint}?${parameters}${after}`, options);
-    for (const [name, value] of Object.entries(page)) {
-      all[name] = Array.isArray(value) ? (all[name] ?? []).concat(value) : value;
-    }
-    if (typeof next !== "string") return all;
-    after = `&after=${encodeURIComponent(next)}`;
+    /** @type {Api.GroupList} */
+    const { groups, missing, next } = await get(`monitoring/groups?${parameters}`, { signal });
+    all.groups.push(...groups);
+    all.missing.push(...missing);
+    if (!next) return all;
+    parameters.set("after", next);
   }
 }
 
+/**
+ * @template [T=unknown]
+ * @param {string} endpoint
+ * @param {object} body
+ * @param {Options} [options]
+ * @returns {Promise<T>}
+ */
 export function post(endpoint, body, options) {
   return send("POST", endpoint, body, options);
 }
 
+/**
+ * @template [T=unknown]
+ * @param {string} endpoint
+ * @param {object} body
+ * @returns {Promise<T>}
+ */
 export function remove(endpoint, body) {
   return send("DELETE", endpoint, body);
 }

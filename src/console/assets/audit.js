@@ -1,11 +1,17 @@
 // The audit log page.
 
-import { h, badge, button, replace, table } from "./dom.js";
+import { h, badge, button, errorLine, placeholder, table } from "./dom.js";
 import { get } from "./api.js";
-import { count, isKnown, time } from "./format.js";
-import { PollStatus } from "./live.js";
+import { count, isKnown, plural } from "./format.js";
+import { Poller } from "./live.js";
+import { time } from "./times.js";
+import { update } from "./update.js";
+import { queryOf } from "./urls.js";
 
 const PAGE_SIZE = 50;
+const REFRESH_MS = 5_000;
+const COLUMNS = ["Time", "User", "Action", "Reason", "Outcome", "Change"];
+/** @type {Record<Api.AuditOutcome, string>} */
 const KINDS = {
   DONE: "good",
   PLANNED: "",
@@ -14,152 +20,144 @@ const KINDS = {
   UNKNOWN: "busy",
   UNANSWERED: "busy",
 };
-const REFRESH_MS = 5_000;
 
 export class AuditPage {
-  constructor() {
-    this.title = "Audit";
-    this.note = h("p", { class: "muted" });
-    this.list = h("div");
-    this.pager = h("div", { class: "pager" });
-    this.listChoice = h(
-      "select",
-      { "aria-label": "Requests of" },
-      h("option", { value: "operators" }, "Operators"),
-      h("option", { value: "applications" }, "Applications and unauthenticated"),
-    );
-    this.listChoice.addEventListener("change", () => this.showNewest());
-    this.element = h(
+  title = "Audit";
+  #listChoice = h(
+    "select",
+    { "aria-label": "Requests of", on: { change: () => this.#turnTo([]) } },
+    h("option", { value: "operators" }, "Operators"),
+    h("option", { value: "applications" }, "Applications and unauthenticated"),
+  );
+  #dryRuns = h("input", { type: "checkbox", on: { change: () => this.#turnTo([]) } });
+  #errorBox = h("div", { role: "alert" });
+  #list = h("div");
+  /**
+   * For each page after the first, up to the one shown, the entry before it.
+   * @type {string[]}
+   */
+  #pages = [];
+  element = h(
+    "div",
+    {},
+    h(
       "div",
-      {},
-      h("div", { class: "page-head" }, h("h1", {}, "Audit"), this.listChoice),
-      this.note,
-      this.list,
-      this.pager,
-    );
-    this.pages = [null];
-    this.polling = new PollStatus();
-  }
+      { class: "page-head" },
+      h("h1", {}, "Audit"),
+      h(
+        "div",
+        { class: "tools" },
+        h("label", { class: "tools" }, this.#dryRuns, "Show dry runs"),
+        this.#listChoice,
+      ),
+    ),
+    this.#errorBox,
+    this.#list,
+  );
+  poller = new Poller({
+    refresh: (signal) => this.#refresh(signal),
+    showError: (error) => update(this.#errorBox, errorLine(error)),
+    pauseMs: () => REFRESH_MS,
+  });
 
   start() {
-    this.load();
-    this.timer = setInterval(() => !document.hidden && this.pages.length === 1 && this.load(), REFRESH_MS);
+    this.poller.start();
   }
 
   stop() {
-    this.stopped = true;
-    clearInterval(this.timer);
+    this.poller.stop();
   }
 
-  showNewest() {
-    this.pages = [null];
-    this.load();
+  /** @param {string[]} pages */
+  #turnTo(pages) {
+    this.#pages = pages;
+    this.poller.requestRefresh();
   }
 
-  path() {
-    const before = this.pages[this.pages.length - 1];
-    const newest = `monitoring/audit?list=${this.listChoice.value}&limit=${PAGE_SIZE}`;
-    return before ? `${newest}&before=${before}` : newest;
-  }
-
-  async load() {
-    const path = this.path();
-    this.polling.started();
-    try {
-      const response = await get(path);
-      this.polling.succeeded();
-      // The user may have chosen another list or page meanwhile.
-      if (!this.stopped && path === this.path()) this.show(response);
-    } catch (error) {
-      // Force the next successful load to replace the error.
-      this.renderKey = null;
-      this.polling.failed(error);
-      replace(this.note, h("span", { class: "error", role: "alert" }, error.message));
-    }
-  }
-
-  show(response) {
-    const renderKey = JSON.stringify(response);
-    if (renderKey === this.renderKey) return;
-    this.renderKey = renderKey;
-    replace(
-      this.note,
-      response.sink === "redis"
+  /** @param {AbortSignal} signal */
+  async #refresh(signal) {
+    const pages = this.#pages;
+    const dryRuns = this.#dryRuns.checked ? null : "false";
+    const query = queryOf({ list: this.#listChoice.value, dryRuns, limit: PAGE_SIZE, before: pages.at(-1) });
+    /** @type {Api.AuditResponse} */
+    const response = await get(`monitoring/audit?${query}`, { signal });
+    // The user may have chosen another list or page meanwhile.
+    if (pages !== this.#pages) return;
+    const { entries, next, sink, isFiltered, droppedRefusals } = response;
+    const notes = [
+      sink === "redis"
         ? "Entries of all instances, from Redis."
         : "Recent entries of this instance only; see the logs for the rest (audit.sink).",
-    );
-    const rows = response.entries.map((row) =>
-      row.entry
-        ? this.row(row.entry)
-        : [row.id, "", "", h("span", { class: "error" }, `cannot be read: ${row.unreadable ?? ""}`), "", ""],
-    );
-    replace(
-      this.list,
-      rows.length
-        ? table("Audit trail", ["Time", "User", "Action", "Reason", "Outcome", "Change"], rows, {
-            class: "cards audit",
-          })
-        : h(
-            "p",
-            { class: "placeholder" },
-            response.sink === "redis"
-              ? "Nothing has been changed."
-              : "Nothing has been changed through this instance.",
-          ),
-    );
-    replace(this.pager, [
-      button("Newest", () => this.showNewest(), {
-        disabled: this.pages.length === 1,
-        "data-key": "audit-newest",
-      }),
-      h("span", {}, `page ${count(this.pages.length)}`),
-      button(
-        "Older",
-        () => {
-          this.pages.push(response.next);
-          this.load();
-        },
-        { disabled: !response.next, "data-key": "audit-older" },
-      ),
-    ]);
-  }
-
-  row(entry) {
-    const user = entry.user ?? (entry.requestedBy ? null : "anonymous");
-    return [
-      time(entry.at),
-      [
-        user ? h("strong", { class: "name" }, user) : null,
-        entry.requestedBy && entry.requestedBy !== entry.user
-          ? h("small", {}, entry.user ? "for " : "", entry.requestedBy)
-          : null,
-        entry.address ? h("small", { class: "address" }, entry.address) : null,
-      ],
-      [
-        h("strong", {}, entry.action.replaceAll("_", " ")),
-        entry.dryRun ? [" ", badge("dry run")] : null,
-        h("small", { class: "name path", title: `${entry.method} ${entry.path}` }, readable(entry.path)),
-      ],
-      entry.reason ?? h("span", { class: "muted" }, "none given"),
-      [
-        badge(entry.outcome, KINDS[entry.outcome]),
-        entry.message ? h("small", { class: "why" }, entry.message) : null,
-        h(
-          "small",
-          { title: `request ${entry.requestId}, instance ${entry.instanceId}` },
-          entry.status ? `HTTP ${entry.status}` : "no response",
-        ),
-      ],
-      [
-        isKnown(entry.before) ? change("before", entry.before) : null,
-        isKnown(entry.after) ? change("after", entry.after) : null,
-      ],
+      isFiltered && " You see only those of your streams.",
+      dryRuns && " Dry runs are hidden.",
     ];
+    const rows = entries.map((row) => ({ key: row.id, cells: cellsOf(row) }));
+    update(this.#errorBox);
+    update(
+      this.#list,
+      h("p", { class: "muted" }, notes),
+      droppedRefusals ? h("p", { class: "warning" }, describeDropped(droppedRefusals)) : null,
+      rows.length
+        ? table("Audit trail", COLUMNS, rows, { class: "cards audit", "data-key": query })
+        : placeholder(`No entries to show${next ? " on this page. Older pages may have some" : ""}.`),
+      h(
+        "div",
+        { class: "pager" },
+        button("Newest", () => this.#turnTo([]), { disabled: !pages.length }),
+        button("Older", () => next && this.#turnTo([...pages, next]), { disabled: !next }),
+        h("span", {}, `page ${count(pages.length + 1)}`),
+      ),
+    );
   }
-
-  tick() {}
 }
 
+/** @param {number} number */
+function describeDropped(number) {
+  return `${plural(number, "more refused request")} came too fast to be recorded.`;
+}
+
+/**
+ * @param {Api.AuditRow} row
+ * @returns {Content[]}
+ */
+function cellsOf({ id, entry, unreadable }) {
+  if (!entry) return [id, "", "", h("span", { class: "error" }, `cannot be read: ${unreadable ?? ""}`)];
+  const action = h("strong", {}, entry.action.replaceAll("_", " "));
+  const outcome = badge(entry.outcome, KINDS[entry.outcome]);
+  if (entry.action === "dropped_refusals") {
+    const dropped = /** @type {{count: number}} */ (entry.after).count;
+    return [time(entry.at), "", action, describeDropped(dropped), outcome];
+  }
+  const user = entry.user ?? (entry.requestedBy ? null : "anonymous");
+  return [
+    time(entry.at),
+    [
+      user && h("strong", { class: "name" }, user),
+      entry.requestedBy &&
+        entry.requestedBy !== entry.user &&
+        h("small", {}, entry.user && "for ", entry.requestedBy),
+      entry.address && h("small", { class: "address" }, entry.address),
+    ],
+    [
+      action,
+      entry.dryRun && [" ", badge("dry run")],
+      h("small", { class: "name path", title: `${entry.method} ${entry.path}` }, readable(entry.path)),
+    ],
+    entry.reason ?? h("span", { class: "muted" }, "none given"),
+    [
+      outcome,
+      entry.message && h("small", { class: "why" }, entry.message),
+      h(
+        "small",
+        { title: `request ${entry.requestId}, instance ${entry.instanceId}` },
+        entry.status ? `HTTP ${entry.status}` : "no response",
+      ),
+    ],
+    [change("before", entry.before), change("after", entry.after)],
+  ];
+}
+
+/** @param {string} path */
 function readable(path) {
   try {
     return decodeURIComponent(path.replace("/coord/v1/", ""));
@@ -168,7 +166,12 @@ function readable(path) {
   }
 }
 
+/**
+ * @param {string} label
+ * @param {unknown} value
+ */
 function change(label, value) {
+  if (!isKnown(value)) return null;
   const text = JSON.stringify(value);
   if (text.length <= 80) return h("small", {}, `${label} `, h("code", {}, text));
   return h("details", {}, h("summary", {}, label), h("code", {}, text));

@@ -1,8 +1,14 @@
 // Lag and throughput charts of the coordinator's lag history.
 
-import { h, svg, replace, setText } from "./dom.js";
-import { duration, isKnown, rounded, timeText } from "./format.js";
+import { h, svg, setText } from "./dom.js";
+import { storeNow } from "./clock.js";
+import { duration, isKnown, rounded } from "./format.js";
 import { lagText } from "./model.js";
+import { clockTime } from "./times.js";
+import { update } from "./update.js";
+
+/** @typedef {Api.LagPoint & {at: number}} Point */
+/** @typedef {"lag" | "publishRate" | "ackRate"} Series */
 
 const WIDTH = 320;
 const HEIGHT = 100;
@@ -13,6 +19,11 @@ const STEP_MS = 10_000;
 
 /** A time series chart with a line for each of the points' `fields`. Unknown values leave a gap. */
 class Chart {
+  /**
+   * @param {string} title
+   * @param {Series[]} fields
+   * @param {string} unit
+   */
   constructor(title, fields, unit) {
     this.fields = fields;
     this.unit = unit;
@@ -36,38 +47,53 @@ class Chart {
     );
   }
 
-  /** Draws the points between the times `start` and `end`, with `current` as the latest value. */
+  /**
+   * Draws the points between the times `start` and `end`, with `current` as the latest value.
+   * @param {Point[]} points
+   * @param {{start: number, end: number}} period
+   * @param {Content} current
+   */
   draw(points, { start, end }, current) {
     const known = points.flatMap((point) => this.fields.map((field) => point[field])).filter(isKnown);
     const max = Math.max(0, ...known);
     // Avoid a zero-height scale when all values are 0.
     const top = max || 1;
+    /**
+     * @param {Point} point
+     * @param {Series} field
+     */
     const position = (point, field) => {
       const x = (Math.max(0, point.at - start) / (end - start)) * WIDTH;
-      const y = HEIGHT - (point[field] / top) * (HEIGHT - TOP_MARGIN);
+      const y = HEIGHT - ((point[field] ?? 0) / top) * (HEIGHT - TOP_MARGIN);
       return `${x.toFixed(1)} ${y.toFixed(1)}`;
     };
-    replace(
+    update(
       this.drawing,
       svg("path", { d: `M0 ${TOP_MARGIN}H${WIDTH}`, class: "axis highest" }),
       svg("path", { d: `M0 ${HEIGHT}H${WIDTH}`, class: "axis" }),
       this.fields.map((field, number) => line(points, field, number, position)),
     );
-    replace(this.value, current);
-    replace(
+    update(this.value, current);
+    update(
       this.times,
-      [start, (start + end) / 2, end].map((at) => h("span", {}, timeText(at))),
+      [start, (start + end) / 2, end].map((at) => h("span", {}, clockTime(at))),
     );
     if (!known.length) return setText(this.scale, "no data");
     const range = max === 0 ? "always 0" : `up to ${rounded(max)}${this.unit}`;
-    const span = end - Math.max(start, points[0].at);
+    const span = end - Math.max(start, points[0]?.at ?? start);
     // The first point of a full history is up to one step younger than the window.
     const shownSpan = span < 60_000 ? span : Math.round(span / 60_000) * 60_000;
     setText(this.scale, `${range} in the last ${duration(shownSpan)}`);
   }
 }
 
-/** Draws one field of the points, with a dot on its latest value. */
+/**
+ * Draws one field of the points, with a dot on its latest value.
+ * @param {Point[]} points
+ * @param {Series} field
+ * @param {number} number
+ * @param {(point: Point, field: Series) => string} position
+ */
 function line(points, field, number, position) {
   const steps = points.map((point, at) => {
     if (!isKnown(point[field])) return "";
@@ -78,7 +104,7 @@ function line(points, field, number, position) {
   return [
     svg("path", { d: steps.join(""), class: `line series-${number}` }),
     // A circle would be stretched with the drawing, but the round cap of an empty line is not.
-    isKnown(last?.[field])
+    last && isKnown(last[field])
       ? svg("path", { d: `M${position(last, field)}h0`, class: `dot series-${number}` })
       : null,
   ];
@@ -89,6 +115,7 @@ export class Charts {
     this.lag = new Chart("Lag (not acknowledged)", ["lag"], "");
     this.rate = new Chart("Per second", ["publishRate", "ackRate"], "/s");
     this.element = h("div", { class: "charts" }, this.lag.element, this.rate.element);
+    /** @type {Point[]} */
     this.points = [];
   }
 
@@ -97,8 +124,12 @@ export class Charts {
     this.points = [];
   }
 
+  /**
+   * @param {Api.GroupLag} flow
+   * @param {Api.LagHistory} history
+   */
   update(flow, history) {
-    const end = Date.now();
+    const end = storeNow();
     const period = { start: end - history.windowMs, end };
     const received = history.points.map((point) => ({ ...point, at: end - point.ageMs }));
     // The instances behind one address answer in turn, and one that has just started knows less.
@@ -108,12 +139,12 @@ export class Charts {
     this.points =
       knownFrom <= period.start ? received : [...older.slice(Math.max(0, firstVisible)), ...received];
 
-    const current = flow.stale ? {} : flow;
-    this.lag.draw(this.points, period, lagText(current.total));
+    const current = flow.stale ? null : flow;
+    this.lag.draw(this.points, period, lagText(current?.total));
     this.rate.draw(this.points, period, [
-      h("span", { class: "legend-line series-0" }, `${rounded(current.publishRate)} published`),
+      h("span", { class: "legend-line series-0" }, `${rounded(current?.publishRate)} published`),
       " ",
-      h("span", { class: "legend-line series-1" }, `${rounded(current.ackRate)} acknowledged`),
+      h("span", { class: "legend-line series-1" }, `${rounded(current?.ackRate)} acknowledged`),
     ]);
   }
 }

@@ -1,67 +1,76 @@
 // Entry point: routing, login and the connection indicator.
 
-import { h, replace, setAttribute, setText, escapeInvisible } from "./dom.js";
-import { onUnauthorized, setToken } from "./api.js";
-import { duration } from "./format.js";
-import { LoginPage, readSession, renderUser } from "./login.js";
-import { OverviewPage } from "./overview.js";
-import { GroupPage } from "./group.js";
-import { StreamsPage } from "./streams.js";
+import { h, byId, messageOf, replace, setAttribute, setText } from "./dom.js";
+import { ApiError, onUnauthorized, setToken } from "./api.js";
 import { AuditPage } from "./audit.js";
+import { duration } from "./format.js";
+import { GroupPage } from "./group.js";
+import { escapeInvisible } from "./invisible.js";
+import { LoginPage, readSession, renderUser } from "./login.js";
+import { clearOutcome } from "./outcome.js";
+import { OverviewPage } from "./overview.js";
+import { StreamsPage } from "./streams.js";
+import { tick } from "./times.js";
+import { update } from "./update.js";
 import { currentRoute } from "./urls.js";
+import { copySelectedValue } from "./values.js";
 
-const byId = (id) => document.getElementById(id);
 const main = byId("main");
 const SESSION_EXPIRED = "Your session has expired. Log in again.";
 
+/** @type {Api.SessionResponse | null} */
 let session = null;
+/** @type {Page | null} */
 let page = null;
 let currentHash = "";
 
+/** @param {Page} next */
 function show(next) {
   page?.stop();
   closeDialogs();
   page = next;
   replace(main, page.element);
-  showTitle();
+  showTitle(page);
   page.start();
   showState();
 }
 
 /** Dialogs belong to the page and the tab that opened them. */
 function closeDialogs() {
-  for (const dialog of document.querySelectorAll("dialog")) dialog.remove();
+  for (const dialog of document.querySelectorAll("dialog")) dialog.close();
 }
 
-function showTitle() {
-  document.title = `${escapeInvisible(page.title)} · rsc`;
-}
-
-function createPage(pageName) {
-  if (pageName === "audit") return new AuditPage();
-  if (pageName === "streams") return new StreamsPage({ session });
-  return new OverviewPage({ session });
+/** @param {Page} page */
+function showTitle({ title }) {
+  document.title = `${escapeInvisible(title)} · rsc`;
 }
 
 function route() {
   if (!session) return;
   const { segments, parameters } = currentRoute();
-  const [pageName, stream, name, tab = ""] = segments;
-  const isGroup = pageName === "group" && name !== undefined;
-  const isSameGroup = isGroup && page?.group?.stream === stream && page.group.name === name;
-  if (!isSameGroup) {
-    enter(isGroup ? new GroupPage({ stream, name, session }) : createPage(pageName), pageName);
+  const [pageName = "", stream, name, tab = ""] = segments;
+  if (pageName === "audit") enter(new AuditPage(), pageName);
+  else if (pageName === "streams") enter(new StreamsPage(session), pageName);
+  else if (pageName !== "group" || stream === undefined || name === undefined)
+    enter(new OverviewPage(session), "overview");
+  else {
+    const isShown = page instanceof GroupPage && page.group.stream === stream && page.group.name === name;
+    if (!isShown) enter(new GroupPage({ stream, name }, session), pageName);
   }
-  if (isGroup) {
+  if (page instanceof GroupPage) {
     closeDialogs();
-    page.showTab(tab, parameters);
-    showTitle();
+    page.tabs.show(tab, parameters);
+    showTitle(page);
   }
 }
 
+/**
+ * @param {Page} next
+ * @param {string} pageName
+ */
 function enter(next, pageName) {
   for (const link of document.querySelectorAll(".top nav a"))
-    setAttribute(link, "aria-current", link.dataset.page === (pageName || "overview") ? "page" : null);
+    setAttribute(link, "aria-current", link.getAttribute("data-page") === pageName ? "page" : null);
   const moved = currentHash !== "" && currentHash !== location.hash;
   currentHash = location.hash || "#/";
   show(next);
@@ -72,23 +81,25 @@ function enter(next, pageName) {
   }
 }
 
+/** @param {string} reason */
 function logIn(reason) {
   session = null;
   setToken(null);
-  byId("user").replaceChildren();
+  clearOutcome();
+  replace(byId("user"));
   setText(byId("live"), "");
-  byId("banner").hidden = true;
+  replace(byId("banner"));
   document.body.classList.add("locked");
-  show(new LoginPage({ reason, onDone: startSession }));
+  show(new LoginPage(reason, startSession));
 }
 
 async function startSession() {
   try {
     session = await readSession();
   } catch (error) {
-    if (error.status === 401) return logIn("");
-    if (error.status === 403) return logIn(error.message);
-    replace(main, h("p", { class: "error", role: "alert" }, error.message, " Trying again."));
+    if (error instanceof ApiError && error.status === 401) return logIn("");
+    if (error instanceof ApiError && error.status === 403) return logIn(error.message);
+    replace(main, h("p", { class: "error", role: "alert" }, messageOf(error), " Trying again."));
     setTimeout(startSession, 2_000);
     return;
   }
@@ -99,38 +110,26 @@ async function startSession() {
 }
 
 function showState() {
-  const element = byId("live");
-  const banner = byId("banner");
   if (!session) return;
-  const outage = page?.polling?.outage;
-  if (!outage) {
-    setAttribute(element, "data-live", "yes");
-    setText(element, "live");
-    banner.hidden = true;
-    banner.replaceChildren();
-    document.body.classList.remove("stale");
-    return;
-  }
-  setAttribute(element, "data-live", "no");
-  setText(element, "not live");
-  document.body.classList.add("stale");
-  if (banner.hidden) {
-    banner.hidden = false;
-    replace(
-      banner,
+  const outage = page?.poller?.outage;
+  setAttribute(byId("live"), "data-live", outage ? "no" : "yes");
+  setText(byId("live"), outage ? "not live" : "live");
+  document.body.classList.toggle("stale", Boolean(outage));
+  update(
+    byId("banner"),
+    outage && [
       h("strong", {}, "Not live"),
-      h("span", { "aria-hidden": "true", id: "banner-since" }),
-      h("span", { id: "banner-why" }),
-    );
-  }
-  setText(byId("banner-since"), ` for ${duration(Date.now() - outage.since)}, trying again.`);
-  setText(byId("banner-why"), ` Data may be stale: ${outage.reason}.`);
+      h("span", { "aria-hidden": "true" }, ` for ${duration(Date.now() - outage.since)}, trying again.`),
+      h("span", {}, ` Data may be stale: ${outage.reason}.`),
+    ],
+  );
 }
 
 onUnauthorized(() => session && logIn(SESSION_EXPIRED));
 addEventListener("hashchange", route);
+document.addEventListener("copy", copySelectedValue);
 document.addEventListener("visibilitychange", () => {
-  if (!document.hidden) page?.requestRefresh?.();
+  if (!document.hidden) page?.poller?.requestRefresh();
 });
 byId("skip").addEventListener("click", (event) => {
   event.preventDefault();
@@ -138,6 +137,8 @@ byId("skip").addEventListener("click", (event) => {
 });
 setInterval(() => {
   showState();
-  if (!document.hidden) page?.tick();
+  if (document.hidden) return;
+  tick();
+  page?.tick?.();
 }, 1_000);
 startSession();

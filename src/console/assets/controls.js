@@ -1,10 +1,11 @@
 // Dialogs for a group's settings, pauses and seeks.
 
-import { h, isolated, replace } from "./dom.js";
-import { adminPath, post, remove } from "./api.js";
-import { count, plural, time } from "./format.js";
-import { Dialog, durationField, positionField, textField } from "./dialog.js";
-import { auditFields } from "./actions.js";
+import { h, isolated } from "./dom.js";
+import { adminPath, get, post, remove } from "./api.js";
+import { confirmChange, confirmPlan } from "./changes.js";
+import { durationField, positionField, textField } from "./fields.js";
+import { count, duration, plural } from "./format.js";
+import { time } from "./times.js";
 
 function shardsField() {
   const { input, element } = textField(
@@ -16,139 +17,162 @@ function shardsField() {
   return { input, element, value: () => (input.value ? input.value.split(",").map(Number) : null) };
 }
 
-/** Opens a dialog that sends `body()` to one of the group's endpoints. */
-function open({ group, session, onDone }, { title, text, content, endpoint, body, send = post }) {
-  const audit = auditFields(session);
-  new Dialog(
-    [`${title} `, isolated(group.name)],
-    [h("p", {}, text), content, audit.fields],
-    [
-      {
-        text: title,
-        run: async (dialog) => {
-          await send(adminPath(group, endpoint), { ...body(), ...audit.body() });
-          dialog.close();
-          onDone();
-        },
-      },
-    ],
-  );
-}
+/** @typedef {Pick<Api.Controls, "memberLeaseTtlMs" | "rebalanceTimeoutMs">} Settings */
 
-export function settings(context, controls = {}) {
+/**
+ * @param {GroupContext} context
+ * @param {Settings} shown
+ */
+export function settings(context, shown) {
   const hint = "Leave empty to use the coordinator's value.";
-  const lease = durationField("Lease in seconds", controls.memberLeaseTtlMs, 1_000, hint);
-  const timeout = durationField("Rebalance timeout in seconds", controls.rebalanceTimeoutMs, 1_000, hint);
-  open(context, {
-    title: "Configure",
+  const fields = {
+    memberLeaseTtlMs: durationField("Lease in seconds", shown.memberLeaseTtlMs, 1_000, hint),
+    rebalanceTimeoutMs: durationField("Rebalance timeout in seconds", shown.rebalanceTimeoutMs, 1_000, hint),
+  };
+  const endpoint = adminPath(context.group, "settings");
+  /**
+   * @param {object} body
+   * @returns {Promise<Api.ControlsResponse>}
+   */
+  const send = async (body) => {
+    const edited = Object.entries(fields).filter(([, field]) => field.isChanged());
+    if (!edited.length) throw new Error("No setting has been changed.");
+    const changes = Object.fromEntries(edited.map(([name, field]) => [name, field.value()]));
+    if (!Object.values(changes).includes(null)) return post(endpoint, { ...changes, ...body });
+    // The API resets all omitted settings or none, so the request repeats the other one's current value.
+    // The dry run binds it to that value.
+    /** @type {Api.ControlsResponse} */
+    const { confirmWith } = await post(endpoint, { ...body, reset: true, dryRun: true });
+    /** @type {Api.ControlsResponse} */
+    const { controls } = await get(endpoint);
+    const { memberLeaseTtlMs, rebalanceTimeoutMs } = controls;
+    return post(endpoint, {
+      memberLeaseTtlMs,
+      rebalanceTimeoutMs,
+      ...changes,
+      reset: true,
+      ...body,
+      ...confirmWith,
+    });
+  };
+  confirmChange(context, {
+    title: ["Configure ", isolated(context.group.name)],
     text: "A shorter lease replaces a crashed consumer sooner, but tolerates shorter outages of the coordinator and Redis.",
-    content: [lease.element, timeout.element],
-    endpoint: "settings",
-    body: () => ({ memberLeaseTtlMs: lease.value(), rebalanceTimeoutMs: timeout.value(), reset: true }),
+    fields: Object.values(fields),
+    action: "Configure",
+    send,
+    report: (result) =>
+      `The lease is ${duration(result.memberLeaseTtlMs)}, and the rebalance timeout ${duration(result.rebalanceTimeoutMs)}.`,
   });
 }
 
+/** @param {GroupContext} context */
 export function pause(context) {
   const shards = shardsField();
   const length = durationField("Duration in minutes", null, 60_000, "Leave empty to pause until resumed.");
-  open(context, {
-    title: "Pause",
+  confirmChange(context, {
+    title: ["Pause ", isolated(context.group.name)],
     text: "Consumers finish the messages in flight and stay connected. Producers are not affected.",
-    content: [shards.element, length.element],
-    endpoint: "pause",
-    body: () => ({ shards: shards.value(), durationMs: length.value() }),
+    fields: [shards, length],
+    action: "Pause",
+    /** @returns {Promise<Api.ControlsResponse>} */
+    send: (body) =>
+      post(adminPath(context.group, "pause"), {
+        shards: shards.value(),
+        durationMs: length.value(),
+        ...body,
+      }),
+    report: ({ controls }) => {
+      const until = controls.pauses?.at(-1)?.until;
+      return until ? ["Paused until ", time(until), "."] : "Paused until it is resumed.";
+    },
   });
 }
 
+/** @param {GroupContext} context */
 export function resume(context) {
   const shards = shardsField();
-  open(context, {
-    title: "Resume",
+  confirmChange(context, {
+    title: ["Resume ", isolated(context.group.name)],
     text: "Consumers continue where they stopped.",
-    content: shards.element,
-    endpoint: "resume",
-    body: () => ({ shards: shards.value() }),
+    fields: [shards],
+    action: "Resume",
+    /** @returns {Promise<Api.ControlsResponse>} */
+    send: (body) => post(adminPath(context.group, "resume"), { shards: shards.value(), ...body }),
+    report: ({ controls }) =>
+      controls.pauses?.length ? "Resumed. Other shards are still paused." : "Resumed.",
   });
 }
 
+/** @param {GroupContext} context */
 export function cancelSeek(context) {
-  open(context, {
-    title: "Stop the seek of",
+  confirmChange(context, {
+    title: ["Stop the seek of ", isolated(context.group.name)],
     text: "Cursors that have already moved stay there.",
-    endpoint: "seek",
-    send: remove,
-    body: () => ({}),
+    action: "Stop the seek",
+    /** @returns {Promise<Api.ControlsResponse>} */
+    send: (body) => remove(adminPath(context.group, "seek"), body),
+    report: () => "The seek was stopped.",
   });
 }
 
-/** Opens the seek dialog. The user must preview the effect before confirming. */
-export function seek({ group, session, onDone, suggested = "" }) {
-  const position = positionField("Position", { required: true, value: suggested });
-  const shards = shardsField();
-  const audit = auditFields(session);
-  const plan = h("div", { class: "plan", "aria-live": "polite" });
-  const selection = () => ({ to: position.value(), shards: shards.value() });
-  const send = (dryRun) => post(adminPath(group, "seek"), { ...selection(), ...audit.body(), dryRun });
-  const preview = {
-    text: "Show effect",
-    run: async () => {
-      const previewed = JSON.stringify(selection());
-      const { impact } = await send(true);
-      if (previewed !== JSON.stringify(selection())) return;
-      const bound = impact.isAtLeast ? "at least " : "";
-      replace(
-        plan,
-        h(
-          "p",
-          {},
-          `Skips ${bound}${plural(impact.skipped, "message")} and replays ${bound}${count(impact.replayed)}.`,
-        ),
-        impact.skipped > 0 &&
-          h("p", {}, `The group gives up ${bound}${plural(impact.skipped, "unprocessed message")}.`),
-        impact.historyCompleteFrom &&
-          h(
-            "p",
-            {},
-            "The history is complete only from ",
-            time(impact.historyCompleteFrom),
-            ". Earlier messages have been removed, and are not replayed.",
-          ),
-      );
-      confirm.hidden = false;
-    },
-  };
-  const dialog = new Dialog(
-    ["Seek ", isolated(group.name)],
-    [
+/**
+ * Renders a resolved position: a time, an entry ID, `earliest` or `latest`.
+ * @param {string} position
+ */
+export function describePosition(position) {
+  return position.includes("T") ? time(position) : position;
+}
+
+/**
+ * @param {Api.ControlsResponse} response
+ * @returns {Content}
+ */
+function describeSeek({ dryRun, controls, impact }) {
+  const target =
+    controls.seek &&
+    h("p", {}, dryRun ? "Seeks to " : "Seeking to ", describePosition(controls.seek.to), ".");
+  if (!impact) return [target, h("p", {}, "The number of messages is not known.")];
+  const bound = impact.isAtLeast ? "at least " : "";
+  return [
+    target,
+    h(
+      "p",
+      {},
+      `Skips ${bound}${plural(impact.skipped, "message")} and replays ${bound}${count(impact.replayed)}.`,
+    ),
+    impact.skipped > 0 &&
+      h("p", {}, `The group gives up ${bound}${plural(impact.skipped, "unprocessed message")}.`),
+    impact.historyCompleteFrom &&
       h(
         "p",
         {},
-        "The group continues at the position, in order. Earlier messages count as processed, even if they are pending.",
+        "The history is complete only from ",
+        time(impact.historyCompleteFrom),
+        ". Earlier messages have been removed, and are not replayed.",
       ),
-      position.element,
-      shards.element,
-      audit.fields,
-      plan,
-    ],
-    [
-      preview,
-      {
-        text: "Seek",
-        danger: true,
-        run: async () => {
-          await send(false);
-          dialog.close();
-          onDone();
-        },
-      },
-    ],
-  );
-  const confirm = dialog.buttons[1];
-  confirm.hidden = true;
-  for (const { input } of [position, shards]) {
-    input.addEventListener("input", () => {
-      confirm.hidden = true;
-      replace(plan);
-    });
-  }
+  ];
+}
+
+/** @param {GroupContext} context */
+export function seek(context, suggested = "") {
+  const position = positionField("Position", { required: true, value: suggested });
+  const shards = shardsField();
+  /**
+   * @param {object} body
+   * @returns {Promise<Api.ControlsResponse>}
+   */
+  const send = (body) =>
+    post(adminPath(context.group, "seek"), { to: position.value(), shards: shards.value(), ...body });
+  confirmPlan(context, {
+    title: ["Seek ", isolated(context.group.name)],
+    text: "The group continues at the position, in order. Earlier messages are given up, even if they are pending.",
+    fields: [position, shards],
+    action: "Seek",
+    plan: send,
+    send,
+    show: describeSeek,
+    destroys: ({ impact }) => impact?.skipped !== 0,
+    report: describeSeek,
+  });
 }

@@ -1,13 +1,18 @@
 // A group's dead letters: counts by error, then one line each. The URL holds the selection.
 
-import { h, button, isolated, replace, table } from "./dom.js";
+import { h, button, errorLine, isolated, pager, placeholder, replace, table } from "./dom.js";
 import { adminPath, get, monitoringPath, post } from "./api.js";
-import { count, isKnown, plural, time } from "./format.js";
-import { confirmPlan, warnings } from "./actions.js";
+import { confirmPlan } from "./changes.js";
+import { FilterInput } from "./filter-input.js";
+import { count, isKnown, plural } from "./format.js";
+import { Throttle } from "./live.js";
 import { canWrite } from "./login.js";
 import { idMillis } from "./model.js";
 import { deadLetterKey, errorCounts, errorText, fieldsOnRequest, keyText } from "./payloads.js";
+import { time } from "./times.js";
+import { update } from "./update.js";
 import { groupUrl, keyOf, keyParameters, queryOf, visit } from "./urls.js";
+import { exactLine } from "./values.js";
 
 const LIMIT = 50;
 const ACTIONS = [
@@ -15,8 +20,9 @@ const ACTIONS = [
     name: "Redrive",
     done: "redriven",
     text: "The messages return to the stream for this group.",
+    destroys: false,
   },
-  { name: "Purge", done: "purged", text: "The dead letters are deleted permanently." },
+  { name: "Purge", done: "purged", text: "The dead letters are deleted permanently.", destroys: true },
 ];
 const COLUMNS = [
   { name: "Time", class: "narrow" },
@@ -26,188 +32,246 @@ const COLUMNS = [
   { name: "Actions", class: "narrow" },
 ];
 
+/** @typedef {{key?: Api.FieldText, error?: string, ids?: string[], all?: true}} Selection */
+
+/** @param {Selection} selection */
 function parametersOf({ key, error }) {
   return { ...keyParameters(key), error };
 }
 
+/** @param {Selection} selection */
 function describeSelection({ key, error, ids }) {
   const parts = [
     ids && `Dead letter: ${ids.join(", ")}`,
     key && ["Key: ", keyText(key)],
     error && ["Error contains: ", errorText(error)],
   ];
-  return parts.filter(Boolean).map((part) => [h("br", {}), part]);
+  return parts.filter(Boolean).map((part) => [h("br"), part]);
 }
 
-function describePlan(plan, done) {
-  return [
-    h(
-      "p",
-      {},
-      `${plural(plan.count, "dead letter")} would be ${done} from `,
-      isolated(plan.deadLetterKey),
-      ".",
-    ),
-    warnings(plan),
-    errorCounts(plan.errors, plan.count),
-  ];
-}
-
-export class DeadLetters {
-  /** Without its form, it shows only what `open` is given. */
-  constructor(group, session, { hasForm = true } = {}) {
-    this.group = group;
-    this.session = session;
-    const input = (name, placeholder) =>
-      h("input", { id: `dead-letters-${name}`, type: "text", placeholder, autocomplete: "off" });
-    this.key = input("key", "any");
-    this.error = input("error", "any");
-    const submit = (event) => {
-      event.preventDefault();
-      visit(this.urlOf({ key: this.key.value, error: this.error.value }));
-    };
-    this.outcome = h("div", { class: "outcome", role: "status" });
-    this.heading = h("div", { class: "panel-head" });
-    this.counts = h("div");
-    this.list = h("div", { class: "dead-letter-list" });
-    const form = h(
-      "form",
-      { class: "line", on: { submit } },
-      h("label", {}, "Key ", this.key),
-      h("label", { class: "wide" }, "Error contains ", this.error),
-      h("button", { type: "submit", class: "main" }, "Show"),
-    );
-    this.element = h(
-      "div",
-      { class: "dead-letters" },
-      hasForm ? form : null,
-      this.outcome,
-      this.heading,
-      this.counts,
-      this.list,
-    );
-  }
-
-  urlOf(selection) {
-    return groupUrl(this.group, "dead-letters", parametersOf(selection));
-  }
-
-  /** Lists the dead letters that the URL's parameters select. */
-  open(parameters) {
-    const key = keyOf(parameters);
-    const { error = "" } = parameters;
-    this.key.value = key.base64 ? "" : key;
-    this.error.value = error;
-    this.selection = { ...(key && { key }), ...(error && { error }) };
-    replace(this.outcome);
-    this.load();
-  }
-
-  stop() {
-    this.abort?.abort();
-  }
-
-  /** Shows the page after the dead letter `after`, or else the counts and the first page. */
-  async load(after) {
-    this.stop();
-    this.abort = new AbortController();
-    const { signal } = this.abort;
-    if (!after) {
-      // The buttons of the previous selection must not stay under the new one.
-      replace(this.heading, h("p", { class: "placeholder" }, "Loading…"));
-      replace(this.counts);
-      replace(this.list);
-    }
-    const endpoint = monitoringPath(this.group, "dead-letters");
-    try {
-      let page = { next: after };
-      do {
-        const query = queryOf({ limit: LIMIT, after: page.next, ...parametersOf(this.selection) });
-        page = await get(`${endpoint}?${query}`, { signal });
-        if (page.summary) this.showSummary(page.summary);
-      } while (!page.messages.length && page.next);
-      this.showPage(page);
-    } catch (error) {
-      if (signal.aborted) return;
-      // A user who may not read dead letters may still redrive all of them.
-      if (!after) replace(this.heading, h("div", { class: "tools" }, this.selectionButtons()));
-      replace(this.list, h("p", { class: "error", role: "alert" }, error.message));
-    }
-  }
-
-  get isSelecting() {
-    return Object.keys(this.selection).length > 0;
-  }
-
-  showSummary({ count: total, isAtLeast, errors }) {
-    const number = `${isAtLeast ? "At least " : ""}${plural(total, "dead letter")}`;
-    replace(
-      this.heading,
+/**
+ * @param {GroupContext} context
+ * @param {typeof ACTIONS[number]} action
+ * @param {Selection} selection
+ */
+function confirm(context, { name, done, text, destroys }, selection) {
+  /**
+   * @param {object} body
+   * @returns {Promise<Api.DeadLetterResponse>}
+   */
+  const send = (body) =>
+    post(adminPath(context.group, "dead-letters", name.toLowerCase()), { ...selection, ...body });
+  confirmPlan(context, {
+    title: [`${name} dead letters of `, isolated(context.group.name)],
+    text: [text, describeSelection(selection)],
+    action: name,
+    plan: send,
+    send,
+    show: (plan) => [
       h(
         "p",
         {},
-        h("strong", {}, total || isAtLeast ? number : "No dead letters"),
-        this.isSelecting ? [" selected. ", h("a", { href: this.urlOf({}) }, "Show all")] : null,
+        `${plural(plan.count, "dead letter")} would be ${done} from `,
+        isolated(plan.deadLetterKey),
+        ".",
       ),
-      total || isAtLeast ? h("div", { class: "tools" }, this.selectionButtons()) : null,
+      errorCounts(plan.errors, plan.count),
+    ],
+    canConfirm: (plan) => plan.count > 0,
+    destroys: () => destroys,
+    report: (result) => `${plural(result.count, "dead letter")} ${done}.`,
+  });
+}
+
+export class DeadLetters {
+  /** @type {FilterInput<Api.FieldText>} */
+  #key = new FilterInput("dead-letters-key", "any");
+  /** @type {FilterInput<string>} */
+  #error = new FilterInput("dead-letters-error", "any");
+  #errorBox = h("div", { role: "alert" });
+  #heading = h("div", { class: "panel-head" });
+  #counts = h("div");
+  #list = h("div", { class: "dead-letter-list" });
+  /** The counts are a scan of the dead letters. */
+  #throttle = new Throttle((error) => {
+    // A user who may not read dead letters may still redrive all of them.
+    if (!this.#hasSummary) update(this.#heading, this.#selectionButtons());
+    update(this.#errorBox, errorLine(error));
+  });
+  /**
+   * Null while the list is closed.
+   * @type {AbortController | null}
+   */
+  #abort = null;
+  /** @type {Selection} */
+  #selection = {};
+  /**
+   * For each page after the first, up to the one shown, the dead letter before it.
+   * @type {string[]}
+   */
+  #pages = [];
+  #hasSummary = false;
+
+  /**
+   * Without its form, it shows only what `open` is given.
+   * @param {GroupName} group
+   * @param {Api.SessionResponse} session
+   */
+  constructor(group, session, { hasForm = true } = {}) {
+    /** @type {GroupContext} */
+    this.context = { group, session, onDone: () => this.#abort && this.#reload() };
+    const submit = (/** @type {Event} */ event) => {
+      event.preventDefault();
+      visit(this.#urlOf({ key: this.#key.value, error: this.#error.value }));
+    };
+    const form = h(
+      "form",
+      { class: "line", on: { submit } },
+      h("label", {}, "Key ", this.#key.input),
+      h("label", { class: "wide" }, "Error contains ", this.#error.input),
+      h("button", { type: "submit", class: "main" }, "Show"),
     );
-    const urlOfError = (error) => this.urlOf({ ...this.selection, error });
-    replace(this.counts, errorCounts(errors, total, urlOfError));
+    const parts = [hasForm && form, this.#errorBox, this.#heading, this.#counts, this.#list];
+    this.element = h("div", { class: "dead-letters" }, parts);
   }
 
-  showPage({ messages, next }) {
-    const columns = canWrite(this.session) ? COLUMNS : COLUMNS.slice(0, -1);
-    const rows = messages.map((message) => this.cells(message).slice(0, columns.length));
-    const nextButton = button("Next page", () => this.load(next), { "data-key": "dead-letters-next" });
-    replace(
-      this.list,
-      rows.length ? table("Dead letters", columns, rows, { class: "cards" }) : null,
-      h("div", { class: "pager" }, next ? nextButton : null),
+  /** @param {Selection} selection */
+  #urlOf(selection) {
+    return groupUrl(this.context.group, "dead-letters", parametersOf(selection));
+  }
+
+  /**
+   * Lists the dead letters that the URL's parameters select.
+   * @param {UrlParameters} parameters
+   */
+  open(parameters) {
+    const key = keyOf(parameters);
+    const { error = "" } = parameters;
+    this.#key.value = key;
+    this.#error.value = error;
+    this.#selection = { ...(key && { key }), ...(error && { error }) };
+    this.#hasSummary = false;
+    // The buttons of the previous selection must not stay under the new one.
+    replace(this.#heading, placeholder("Loading…"));
+    replace(this.#counts);
+    this.#turnTo([]);
+  }
+
+  close() {
+    this.#abort?.abort();
+    this.#abort = null;
+  }
+
+  /** Reloads the list if it is open and due. */
+  refresh() {
+    if (this.#abort) this.#throttle.runIfDue(() => this.#load());
+  }
+
+  #reload() {
+    this.#throttle.run(() => this.#load());
+  }
+
+  /** @param {string[]} pages */
+  #turnTo(pages) {
+    this.#pages = pages;
+    replace(this.#list);
+    this.#reload();
+  }
+
+  async #load() {
+    this.#abort?.abort();
+    this.#abort = new AbortController();
+    const { signal } = this.#abort;
+    /**
+     * @param {Maybe<string>} after
+     * @returns {Promise<Api.DeadLetterList>}
+     */
+    const read = (after, limit = LIMIT) => {
+      const query = queryOf({ limit, after, ...parametersOf(this.#selection) });
+      return get(`${monitoringPath(this.context.group, "dead-letters")}?${query}`, { signal });
+    };
+    const after = this.#pages.at(-1);
+    // Only the first page has the counts.
+    let page = await read(null, after ? 1 : LIMIT);
+    if (page.summary) this.#showSummary(page.summary);
+    if (after) page = await read(after);
+    while (!page.messages.length && page.next) page = await read(page.next);
+    update(this.#errorBox);
+    if (after && !page.messages.length) this.#turnTo(this.#pages.slice(0, -1));
+    else this.#showPage(page);
+  }
+
+  get #isSelecting() {
+    return Object.keys(this.#selection).length > 0;
+  }
+
+  /** @param {Api.DeadLetterSummary} summary */
+  #showSummary({ count: total, isAtLeast, errors }) {
+    this.#hasSummary = true;
+    const mayHaveAny = total > 0 || isAtLeast;
+    const number = `${isAtLeast ? "At least " : ""}${plural(total, "dead letter")}`;
+    update(
+      this.#heading,
+      h(
+        "p",
+        {},
+        h("strong", {}, mayHaveAny ? number : "No dead letters"),
+        this.#isSelecting && [" selected. ", h("a", { href: this.#urlOf({}) }, "Show all")],
+      ),
+      mayHaveAny && this.#selectionButtons(),
+    );
+    update(
+      this.#counts,
+      errorCounts(errors, total, (error) => this.#urlOf({ ...this.#selection, error })),
     );
   }
 
-  cells(message) {
+  /** @param {Api.DeadLetterList} page */
+  #showPage({ messages, next }) {
+    const columns = canWrite(this.context.session) ? COLUMNS : COLUMNS.slice(0, -1);
+    const rows = messages.map((message) => ({ key: message.id, cells: this.#cells(message) }));
+    update(
+      this.#list,
+      rows.length > 0 && table("Dead letters", columns, rows, { class: "cards" }),
+      pager({
+        previous: this.#pages.length ? () => this.#turnTo(this.#pages.slice(0, -1)) : null,
+        next: next ? () => this.#turnTo([...this.#pages, next]) : null,
+        text: `page ${count(this.#pages.length + 1)}, oldest first`,
+      }),
+    );
+  }
+
+  /** @param {Api.DeadLetter} message */
+  #cells(message) {
+    const { group } = this.context;
     const { id, attempts, error } = message;
     const intro = h("p", { class: "muted" }, `Dead letter ${id}`);
     return [
       time(idMillis(id)),
-      deadLetterKey(message, this.group),
+      deadLetterKey(message, group),
       isKnown(attempts) ? count(attempts) : h("span", { class: "muted" }, "-"),
-      fieldsOnRequest(this.group, errorText(error), message, intro),
-      h("span", { class: "row-actions" }, this.buttons("", { ids: [id] }, { class: "small" })),
+      fieldsOnRequest(group, error ? exactLine(error) : errorText(error), message, intro),
+      h("span", { class: "row-actions" }, this.#buttons("", { ids: [id] }, "small")),
     ];
   }
 
-  selectionButtons() {
-    return this.isSelecting ? this.buttons(" selected", this.selection) : this.buttons(" all", { all: true });
+  #selectionButtons() {
+    const buttons = this.#isSelecting
+      ? this.#buttons(" selected", this.#selection)
+      : this.#buttons(" all", { all: true });
+    return h("div", { class: "tools" }, buttons);
   }
 
-  buttons(suffix, selection, properties) {
-    if (!canWrite(this.session)) return null;
+  /**
+   * @param {string} suffix
+   * @param {Selection} selection
+   */
+  #buttons(suffix, selection, size = "") {
+    if (!canWrite(this.context.session)) return null;
     return ACTIONS.map((action) =>
-      button(action.name + suffix, () => this.confirm(action, selection), properties),
+      button(action.name + suffix, () => confirm(this.context, action, selection), {
+        class: `${size} ${action.destroys ? "danger-text" : ""}`,
+      }),
     );
-  }
-
-  confirm({ name, done, text }, selection) {
-    confirmPlan({
-      title: [`${name} dead letters of `, isolated(this.group.name)],
-      text: [text, describeSelection(selection)],
-      fields: [],
-      action: name,
-      session: this.session,
-      send: (body) =>
-        post(adminPath(this.group, "dead-letters", name.toLowerCase()), { ...body, ...selection }),
-      show: (plan) => describePlan(plan, done),
-      isEmpty: (plan) => plan.count === 0,
-      onDone: (result) => {
-        replace(
-          this.outcome,
-          h("p", {}, `${plural(result.count, "dead letter")} ${done}.`),
-          warnings(result),
-        );
-        this.load();
-      },
-    });
   }
 }

@@ -1,106 +1,164 @@
 // DOM helpers. Strings are always inserted as text, with invisible characters escaped.
 
-const SVG = "http://www.w3.org/2000/svg";
+import { escapeInvisible } from "./invisible.js";
 
-/** The characters that the CLI escapes, except line breaks and tabs. */
-const INVISIBLE =
-  // eslint-disable-next-line no-control-regex
-  /[\u{0}-\u{8}\u{b}\u{c}\u{e}-\u{1f}\u{7f}-\u{9f}\u{ad}\u{61c}\u{180e}\u{200b}-\u{200f}\u{2028}-\u{202e}\u{2060}-\u{2069}\u{feff}\u{fff9}-\u{fffb}\u{e0000}-\u{e007f}]/gu;
+const SVG = "http://www.w3.org/2000/svg";
 const TEXT_ATTRIBUTES = ["title", "aria-label", "placeholder"];
 
-/** Escapes control, bidirectional and zero-width characters as `\u{202e}`. */
-export function escapeInvisible(text) {
-  return String(text).replace(INVISIBLE, (item) => `\\u{${item.codePointAt(0).toString(16)}}`);
+/**
+ * Handlers are looked up at each event, so that `update` can exchange them.
+ * @type {WeakMap<Element, Handlers>}
+ */
+const handlersOf = new WeakMap();
+
+/**
+ * @this {Element}
+ * @param {Event} event
+ */
+function dispatch(event) {
+  handlersOf.get(this)?.[event.type]?.(event);
 }
 
-/** Wraps a name so that right-to-left text cannot reorder the surrounding sentence. */
+/**
+ * @param {Element} element
+ * @param {Handlers} handlers
+ */
+function setHandlers(element, handlers) {
+  handlersOf.set(element, handlers);
+  for (const type of Object.keys(handlers)) element.addEventListener(type, dispatch);
+}
+
+/**
+ * @param {Element} from
+ * @param {Element} to
+ */
+export function copyHandlers(from, to) {
+  setHandlers(to, handlersOf.get(from) ?? {});
+}
+
+/**
+ * Wraps a name so that right-to-left text cannot reorder the surrounding sentence.
+ * @param {Content} text
+ */
 export function isolated(text) {
   return h("bdi", {}, text);
 }
 
-/** Sets properties and appends children. Nested arrays are flattened; null and false are skipped. */
+/**
+ * @param {Content} content
+ * @returns {Node[]}
+ */
+export function nodesOf(content) {
+  if (Array.isArray(content)) return content.flatMap(nodesOf);
+  if (!content) return [];
+  return [content instanceof Node ? content : document.createTextNode(escapeInvisible(content))];
+}
+
+/**
+ * @template {Element} E
+ * @param {E} element
+ * @param {Properties} properties
+ * @param {Content} children
+ */
 function fill(element, properties, children) {
-  for (const [name, value] of Object.entries(properties || {})) {
+  for (const [name, value] of Object.entries(properties)) {
     if (value === null || value === undefined || value === false) continue;
-    if (name === "on")
-      for (const [event, handler] of Object.entries(value)) element.addEventListener(event, handler);
+    if (typeof value === "object") setHandlers(element, value);
     else setAttribute(element, name, value === true ? "" : value);
   }
-  append(element, children);
+  for (const node of nodesOf(children)) element.append(node);
   return element;
 }
 
-function append(element, children) {
-  for (const child of children.flat(Infinity)) {
-    if (child === null || child === undefined || child === false) continue;
-    element.append(child instanceof Node ? child : document.createTextNode(escapeInvisible(child)));
-  }
-}
-
-/** Creates an HTML element: `h("td", {class: "x"}, "text")`. */
-export function h(name, properties, ...children) {
+/**
+ * Creates an HTML element: `h("td", {class: "x"}, "text")`.
+ * @template {keyof HTMLElementTagNameMap} Name
+ * @param {Name} name
+ * @param {Properties} properties
+ * @param {Content[]} children
+ */
+export function h(name, properties = {}, ...children) {
   return fill(document.createElement(name), properties, children);
 }
 
+/**
+ * @param {string} name
+ * @param {Properties} properties
+ * @param {Content[]} children
+ */
 export function svg(name, properties, ...children) {
   return fill(document.createElementNS(SVG, name), properties, children);
 }
 
-/** Replaces the children, restoring focus to the element with the same `data-key`. */
+/**
+ * Discards the children for new ones. To show newer data of the same thing, use `update`.
+ * @param {Element} element
+ * @param {Content[]} children
+ */
 export function replace(element, ...children) {
-  const focused = element.contains(document.activeElement)
-    ? document.activeElement.closest("[data-key]")
-    : null;
-  const key = focused && focused.dataset.key;
-  element.replaceChildren();
-  append(element, children);
-  if (key) element.querySelector(`[data-key="${CSS.escape(key)}"]`)?.focus({ preventScroll: true });
+  element.replaceChildren(...nodesOf(children));
 }
 
-/** Sets the text if it has changed. */
+/**
+ * Sets the text if it has changed.
+ * @param {Element} element
+ * @param {string} text
+ */
 export function setText(element, text) {
   const shown = escapeInvisible(text);
   if (element.textContent !== shown) element.textContent = shown;
 }
 
+/**
+ * @param {Element} element
+ * @param {string} name
+ * @param {Maybe<string | number>} value
+ */
 export function setAttribute(element, name, value) {
   if (value === null || value === undefined) element.removeAttribute(name);
   else {
-    const shown = TEXT_ATTRIBUTES.includes(name) ? escapeInvisible(value) : String(value);
+    const shown = TEXT_ATTRIBUTES.includes(name) ? escapeInvisible(String(value)) : String(value);
     if (element.getAttribute(name) !== shown) element.setAttribute(name, shown);
   }
 }
 
+/**
+ * @param {Content} text
+ * @param {(event: Event) => unknown} onClick
+ * @param {Properties} [properties]
+ */
 export function button(text, onClick, properties) {
   return h("button", { type: "button", ...properties, on: { click: onClick } }, text);
 }
 
+/** @typedef {{name: string, head?: Content, class?: Maybe<string>, sort?: Maybe<string>}} Column */
+/** @typedef {{key: string | number, cells: Content[], class?: string}} Row `key` names the row's subject. */
+
 /**
- * Creates a table. Each row is an array of cells or `{cells, class, key}`.
- * Cells carry their column name for the card layout on narrow screens.
+ * Creates a table. Cells carry their column name for the card layout on narrow screens.
+ * @param {string} caption
+ * @param {(string | Column)[]} columns
+ * @param {Row[]} rows
+ * @param {Properties} [properties]
  */
 export function table(caption, columns, rows, properties) {
-  const head = columns.map((column) =>
+  const described = columns.map((column) => (typeof column === "string" ? { name: column } : column));
+  const head = described.map((column) =>
     h(
       "th",
       { scope: "col", class: column.class, role: "columnheader", "aria-sort": column.sort },
-      column.head ?? column.name ?? column,
+      column.head ?? column.name,
     ),
   );
-  const body = rows.map((row) => {
-    const cells = Array.isArray(row) ? row : row.cells;
-    return h(
+  const body = rows.map((row) =>
+    h(
       "tr",
-      { class: row.class, role: "row", "data-row": row.key },
-      cells.map((cell, at) =>
-        h(
-          "td",
-          { "data-label": columns[at].name ?? columns[at], class: columns[at].class, role: "cell" },
-          cell,
-        ),
+      { class: row.class, role: "row", "data-key": row.key },
+      described.map((column, at) =>
+        h("td", { "data-label": column.name, class: column.class, role: "cell" }, row.cells[at]),
       ),
-    );
-  });
+    ),
+  );
   return h(
     "div",
     { class: "scroll" },
@@ -114,16 +172,60 @@ export function table(caption, columns, rows, properties) {
   );
 }
 
-export function badge(text, kind) {
-  return h("span", { class: `badge ${kind || ""}` }, text);
+/**
+ * Creates the buttons that turn pages. A missing function disables its button.
+ * @param {{previous: Maybe<() => void>, next: Maybe<() => void>, text?: string}} pages
+ */
+export function pager({ previous, next, text }) {
+  if (!previous && !next) return null;
+  return h(
+    "div",
+    { class: "pager" },
+    button("Previous", () => previous?.(), { disabled: !previous }),
+    button("Next", () => next?.(), { disabled: !next }),
+    h("span", {}, text),
+  );
 }
 
-/** Creates one entry of a `<dl class="facts">`. */
+/**
+ * @param {Content} text
+ * @param {string} [kind]
+ */
+export function badge(text, kind = "") {
+  return h("span", { class: `badge ${kind}` }, text);
+}
+
+/**
+ * Creates one entry of a `<dl class="facts">`.
+ * @param {string} name
+ * @param {Content} value
+ */
 export function fact(name, value) {
-  return h("div", {}, h("dt", {}, name), h("dd", {}, value));
+  return h("div", { "data-key": name }, h("dt", {}, name), h("dd", {}, value));
 }
 
-/** Creates a titled panel, with optional `tools` next to the title. */
+/** @param {Content[]} text */
+export function placeholder(...text) {
+  return h("p", { class: "placeholder" }, text);
+}
+
+/** @param {unknown} error */
+export function messageOf(error) {
+  return error instanceof Error ? error.message : String(error);
+}
+
+/** @param {unknown} error */
+export function errorLine(error) {
+  return h("p", { class: "error" }, messageOf(error));
+}
+
+/**
+ * Creates a titled panel, with optional `tools` next to the title.
+ * @param {string} title
+ * @param {Content} content
+ * @param {Content} [tools]
+ * @param {Properties} [properties]
+ */
 export function panel(title, content, tools, properties) {
   const id = `panel-${title.toLowerCase().replace(/[^a-z]+/g, "-")}`;
   return h(
@@ -137,4 +239,14 @@ export function panel(title, content, tools, properties) {
     ),
     content,
   );
+}
+
+/**
+ * Returns an element of index.html.
+ * @param {string} id
+ */
+export function byId(id) {
+  const element = document.getElementById(id);
+  if (!element) throw new Error(`the page has no element ${id}`);
+  return element;
 }

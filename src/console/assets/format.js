@@ -1,31 +1,34 @@
-// Formats numbers and times. Unknown values are shown as "unknown", never as 0.
+// Formats numbers and durations. Unknown values are shown as "unknown", never as 0.
 
-import { h, setText } from "./dom.js";
-import { storeNow } from "./clock.js";
+import { h } from "./dom.js";
 
 const numberFormat = new Intl.NumberFormat();
-const clockTime = new Intl.DateTimeFormat(undefined, {
-  hour: "2-digit",
-  minute: "2-digit",
-  second: "2-digit",
-});
-const dayAndTime = new Intl.DateTimeFormat(undefined, { dateStyle: "medium", timeStyle: "medium" });
+const UNKNOWN = "unknown";
 
-export const UNKNOWN = "unknown";
-
+/**
+ * @template T
+ * @param {T} value
+ * @returns {value is NonNullable<T>}
+ */
 export function isKnown(value) {
   return value !== null && value !== undefined;
 }
 
+/** @param {Maybe<number>} value */
 export function count(value) {
   return isKnown(value) ? numberFormat.format(value) : UNKNOWN;
 }
 
+/** @param {string} [reason] */
 export function unknown(reason) {
   return h("span", { class: "unknown", title: reason }, UNKNOWN);
 }
 
-/** Renders a number. If it is unknown, `reason` becomes the tooltip. */
+/**
+ * Renders a number. If it is unknown, `reason` becomes the tooltip.
+ * @param {Maybe<number>} value
+ * @param {{atLeast?: boolean, reason?: Maybe<string>}} options
+ */
 export function amount(value, { atLeast = false, reason } = {}) {
   if (!isKnown(value)) return unknown(reason || "not reported by Redis");
   return h(
@@ -35,31 +38,47 @@ export function amount(value, { atLeast = false, reason } = {}) {
   );
 }
 
-/** Formats a value with one decimal place below 10, and none otherwise. */
+/**
+ * Formats a value with one decimal place below 10, and none otherwise.
+ * @param {Maybe<number>} value
+ */
 export function rounded(value) {
   if (!isKnown(value)) return UNKNOWN;
   if (value > 0 && value < 0.1) return `< ${count(0.1)}`;
   return count(value >= 10 ? Math.round(value) : Math.round(value * 10) / 10);
 }
 
-/** Renders a number of messages per second. */
+/**
+ * Renders a number of messages per second.
+ * @param {Maybe<number>} perSecond
+ */
 export function rate(perSecond) {
   if (!isKnown(perSecond)) return unknown("not measured");
   return h("span", { class: "number rate" }, `${rounded(perSecond)}/s`);
 }
 
-/** Formats a size as `512 B` or `1.5 MiB`. */
+/**
+ * Formats a size as `512 B` or `1.5 MiB`.
+ * @param {number} size
+ */
 export function bytes(size) {
   const units = ["B", "KiB", "MiB", "GiB", "TiB"];
   const power = Math.min(Math.floor(Math.log2(Math.max(size, 1)) / 10), units.length - 1);
   return `${rounded(size / 1024 ** power)} ${units[power]}`;
 }
 
-export function plural(number, item, many) {
-  return `${count(number)} ${number === 1 ? item : many || `${item}s`}`;
+/**
+ * @param {Maybe<number>} number
+ * @param {string} item
+ */
+export function plural(number, item, many = `${item}s`) {
+  return `${count(number)} ${number === 1 ? item : many}`;
 }
 
-/** Formats milliseconds as `4 s`, `2 min 5 s`, `3 h 10 min` or `2 d 4 h`. */
+/**
+ * Formats milliseconds as `4 s`, `2 min 5 s`, `3 h 10 min` or `2 d 4 h`.
+ * @param {Maybe<number>} ms
+ */
 export function duration(ms) {
   if (!isKnown(ms)) return UNKNOWN;
   const seconds = Math.max(0, Math.round(ms / 1000));
@@ -71,85 +90,12 @@ export function duration(ms) {
   return `${Math.floor(hours / 24)} d ${hours % 24} h`;
 }
 
-const UNIT_MS = { ms: 1, s: 1_000, m: 60_000, min: 60_000, h: 3_600_000, d: 86_400_000 };
-const DURATION_PART = /(\d+(?:\.\d+)?) *(ms|min|s|m|h|d) */g;
-
-/** Converts a duration such as `5m` or `1h 30m` to milliseconds. Returns null for any other text. */
-export function parseDuration(text) {
-  if (!text || text.replace(DURATION_PART, "")) return null;
-  const parts = [...text.matchAll(DURATION_PART)];
-  return Math.round(parts.reduce((sum, [, number, unit]) => sum + number * UNIT_MS[unit], 0));
-}
-
-export function millis(text) {
-  const value = text ? Date.parse(text) : NaN;
-  return Number.isNaN(value) ? null : value;
-}
-
-/** Formats the time of day, adding the date if it is 20 hours or more from now. */
-export function timeText(at) {
-  const date = new Date(at);
-  return Math.abs(Date.now() - at) < 20 * 3600e3 ? clockTime.format(date) : dayAndTime.format(date);
-}
-
-/** Returns the milliseconds of a number or an ISO time, or null. A message ID can exceed any date. */
-function instant(value) {
-  if (typeof value !== "number") return millis(value);
-  return Number.isNaN(new Date(value).getTime()) ? null : value;
-}
-
-export function time(text) {
-  const at = instant(text);
-  if (at === null) return unknown();
-  const exact = new Date(at).toISOString();
-  return h("time", { datetime: exact, title: exact }, timeText(at));
-}
-
-/** Renders a relative time that `tick` keeps current. */
-export function ago(text) {
-  const at = instant(text);
-  if (at === null) return unknown();
-  const exact = new Date(at).toISOString();
-  return h("time", { datetime: exact, title: exact, "data-ago": at }, `${duration(storeNow() - at)} ago`);
-}
-
-/** Renders the time since `at`, which `tick` keeps current. */
-export function elapsed(at) {
-  return h("span", { "data-since": at }, duration(storeNow() - at));
-}
-
-/** Renders a countdown that shows `after` once it has elapsed. */
-export function countdown(until, after = "now") {
-  const at = instant(until);
-  if (at === null) return unknown();
-  const exact = new Date(at).toISOString();
-  return h(
-    "time",
-    { datetime: exact, title: exact, "data-until": at, "data-after": after, class: "number" },
-    remaining(at, after),
-  );
-}
-
-function remaining(at, after) {
-  const rest = at - storeNow();
-  return rest > 0 ? duration(Math.ceil(rest / 1000) * 1000) : after;
-}
-
-/** Updates all relative times and countdowns under `root`. */
-export function tick(root) {
-  for (const element of root.querySelectorAll("[data-ago]")) {
-    setText(element, `${duration(storeNow() - Number(element.dataset.ago))} ago`);
-  }
-  for (const element of root.querySelectorAll("[data-until]")) {
-    setText(element, remaining(Number(element.dataset.until), element.dataset.after));
-  }
-  for (const element of root.querySelectorAll("[data-since]")) {
-    setText(element, duration(storeNow() - Number(element.dataset.since)));
-  }
-}
-
-/** Formats ascending numbers as `0–3, 7`, truncated after `limit` ranges. */
+/**
+ * Formats ascending numbers as `0–3, 7`, truncated after `limit` ranges.
+ * @param {number[]} numbers
+ */
 export function ranges(numbers, limit = 8) {
+  /** @type {{first: number, last: number}[]} */
   const found = [];
   for (const number of numbers) {
     const previous = found.at(-1);
@@ -161,12 +107,24 @@ export function ranges(numbers, limit = 8) {
   return omitted ? `${shown} and ${count(omitted)} more` : shown;
 }
 
+/** @param {{first: number, last: number}} range */
 function rangeText({ first, last }) {
   if (first === last) return `${first}`;
   return last === first + 1 ? `${first}, ${last}` : `${first}–${last}`;
 }
 
-/** Formats ascending shard indexes as `shard 4` or `shards 0–3`. */
-export function shards(numbers) {
-  return `${numbers.length === 1 ? "shard" : "shards"} ${ranges(numbers)}`;
+/**
+ * Returns the indexes of shards, ascending.
+ * @param {{shardIndex: number}[]} list
+ */
+export function indexesOf(list) {
+  return list.map((shard) => shard.shardIndex).sort((one, other) => one - other);
+}
+
+/**
+ * Formats shards as `shard 4` or `shards 0–3`.
+ * @param {{shardIndex: number}[]} list
+ */
+export function shards(list) {
+  return `${list.length === 1 ? "shard" : "shards"} ${ranges(indexesOf(list))}`;
 }

@@ -1,10 +1,28 @@
 // The group's event history, newest first.
 
-import { h, badge, button, replace } from "./dom.js";
+import { h, badge, button, errorLine } from "./dom.js";
 import { get, monitoringPath } from "./api.js";
-import { count, plural, time } from "./format.js";
-import { CAUSES, compareIds, idMillis, migrationState } from "./model.js";
+import { count, plural } from "./format.js";
 import { namedChip } from "./map.js";
+import { CAUSES, compareIds, idMillis, migrationState } from "./model.js";
+import { time } from "./times.js";
+import { update } from "./update.js";
+
+/** @import { MemberTags } from "./model.js" */
+
+/**
+ * The API does not specify the content of an entry. A transition has only the fields of its `type`.
+ * @typedef {Record<"type" | "memberId" | "held" | "cause" | "shards" | "reshardingId" | "state" | "step" |
+ *   "message", string>
+ *   & Record<"shardCount" | "members" | "moved" | "observedMetadataVersion" | "watermark", number>
+ *   & Record<"again" | "overridden", boolean>} Transition
+ */
+/**
+ * @typedef {{at?: string, state?: string, metadataVersion?: number, groupEpoch?: number,
+ *   assignmentEpoch?: number, transitions?: Transition[]}} Entry
+ */
+/** @typedef {{id: string, entry: Entry | null}} Row */
+/** @typedef {{entries: Row[], next?: Maybe<string>}} HistoryPage */
 
 const PAGE_SIZE = 30;
 const MAX_ENTRIES = 300;
@@ -12,7 +30,11 @@ const MAX_ATTEMPTS = 5;
 /** The number of transitions shown per entry. */
 const MAX_TRANSITIONS = 8;
 
-/** Describes a transition as a list of strings and `{member}` references. */
+/**
+ * Describes a transition as a list of strings and `{member}` references.
+ * @param {Transition} item
+ * @returns {(string | {member: string})[]}
+ */
 function describe(item) {
   const member = { member: item.memberId };
   switch (item.type) {
@@ -75,97 +97,111 @@ function describe(item) {
 }
 
 export class History {
+  /** @type {Row[]} */
+  entries = [];
+  hasOlder = false;
+  /** The version and state that `catchUp` waits for. */
+  #awaited = "";
+  tries = 0;
+  list = h("ol", { class: "timeline" });
+  more = h("div", { class: "pager" });
+  element = h("div", {}, this.list, this.more);
+
+  /**
+   * @param {GroupName} group
+   * @param {MemberTags} tags
+   */
   constructor(group, tags) {
-    Object.assign(this, { group, tags, entries: [], next: null });
-    this.list = h("ol", { class: "timeline" });
-    this.more = h("div", { class: "pager" });
-    this.element = h("div", {}, this.list, this.more);
+    this.group = group;
+    this.tags = tags;
   }
 
   /**
    * Refreshes until the history reaches the given version and state. Responses are cached for a
    * second, so this may take several calls. Attempts are limited because entries can be lost.
+   * @param {Api.Assignments} assignments
+   * @param {AbortSignal} signal
    */
-  async catchUp({ metadataVersion, state }, options) {
+  async catchUp({ metadataVersion, state }, signal) {
     // Becoming stable changes the state but not the version.
-    if (this.version !== metadataVersion || this.state !== state) {
-      this.version = metadataVersion;
-      this.state = state;
+    const awaited = `${metadataVersion} ${state}`;
+    if (awaited !== this.#awaited) {
+      this.#awaited = awaited;
       this.tries = MAX_ATTEMPTS;
     }
     if (this.tries <= 0) return;
     this.tries -= 1;
-    await this.refresh(options);
+    await this.refresh(signal);
     const newest = this.entries[0]?.entry;
     if (
-      newest?.metadataVersion > metadataVersion ||
+      (newest?.metadataVersion ?? 0) > metadataVersion ||
       (newest?.metadataVersion === metadataVersion && newest.state === state)
     )
       this.tries = 0;
   }
 
-  /** Prepends new entries. */
-  async refresh(options) {
-    const page = await get(`${monitoringPath(this.group, "history")}?limit=${PAGE_SIZE}`, options);
+  /**
+   * Prepends new entries.
+   * @param {AbortSignal} signal
+   */
+  async refresh(signal) {
+    /** @type {HistoryPage} */
+    const page = await get(`${monitoringPath(this.group, "history")}?limit=${PAGE_SIZE}`, { signal });
     const newest = this.entries[0]?.id;
-    const at = newest ? page.entries.findIndex((entry) => entry.id === newest) : -1;
+    const at = page.entries.findIndex((entry) => entry.id === newest);
     if (at === 0) return;
-    if (at > 0) this.entries = [...page.entries.slice(0, at), ...this.entries].slice(0, MAX_ENTRIES);
-    else {
-      this.entries = page.entries;
-      this.next = page.next;
-    }
+    const entries = at > 0 ? [...page.entries.slice(0, at), ...this.entries] : page.entries;
+    this.hasOlder = at > 0 ? this.hasOlder || entries.length > MAX_ENTRIES : Boolean(page.next);
+    this.entries = entries.slice(0, MAX_ENTRIES);
     this.show(newest);
   }
 
   async loadOlder() {
-    if (!this.next) return;
-    const last = this.entries[this.entries.length - 1]?.id;
-    const page = await get(
-      `${monitoringPath(this.group, "history")}?limit=${PAGE_SIZE}&before=${last ?? this.next}`,
-    );
+    const last = this.entries.at(-1);
+    /** @type {HistoryPage} */
+    const page = await get(`${monitoringPath(this.group, "history")}?limit=${PAGE_SIZE}&before=${last?.id}`);
+    if (last !== this.entries.at(-1)) return;
     this.entries = [...this.entries, ...page.entries];
-    this.next = page.next;
+    this.hasOlder = Boolean(page.next);
     this.show();
   }
 
+  /** @param {string} [newest] The entries after this one are marked as new. */
   show(newest) {
-    replace(
-      this.list,
-      this.entries.length
-        ? this.entries.map((entry) =>
-            this.row(entry, newest !== undefined && compareIds(entry.id, newest) > 0),
-          )
-        : h("li", { class: "placeholder" }, "No events yet."),
+    const rows = this.entries.map((row) =>
+      this.row(row, newest !== undefined && compareIds(row.id, newest) > 0),
     );
-    replace(
-      this.more,
-      this.next
-        ? button("Older", () => this.loadOlder().catch((error) => replace(this.more, error.message)), {
-            "data-key": "history-older",
-          })
-        : null,
-    );
+    update(this.list, rows.length ? rows : h("li", { class: "placeholder" }, "No events are recorded."));
+    const older = () => this.loadOlder().catch((error) => update(this.more, errorLine(error)));
+    update(this.more, this.hasOlder && button("Older", older));
   }
 
+  /**
+   * @param {Row} row
+   * @param {boolean} isNew
+   */
   row({ id, entry }, isNew) {
     const at = entry?.at ?? idMillis(id);
     const state = entry?.state ? badge(entry.state, stateKind(entry.state)) : null;
     return h(
       "li",
-      { class: isNew ? "changed" : "" },
+      { class: isNew ? "changed" : "", "data-key": id },
       h("div", { class: "timeline-head" }, time(at), state, versionLabel(entry)),
       h("ul", {}, this.lines(entry)),
     );
   }
 
-  /** Renders a list item per transition. Redis may hold any JSON value in place of an entry. */
+  /**
+   * Renders a list item per transition. Redis may hold any JSON value in place of an entry.
+   * @param {Entry | null} entry
+   */
   lines(entry) {
     const transitions = Array.isArray(entry?.transitions) ? entry.transitions : [];
     if (!transitions.length) {
       return h("li", {}, entry?.state === undefined ? JSON.stringify(entry) : "metadata updated");
     }
-    const render = (part) => (typeof part === "string" ? part : namedChip(this.tags, part.member));
+    const render = (/** @type {string | {member: string}} */ part) =>
+      typeof part === "string" ? part : namedChip(this.tags, part.member);
     const lines = transitions
       .slice(0, MAX_TRANSITIONS)
       .map((transition) => h("li", { "data-type": transition.type }, describe(transition).map(render)));
@@ -176,6 +212,7 @@ export class History {
   }
 }
 
+/** @param {Entry | null} entry */
 function versionLabel(entry) {
   if (entry?.metadataVersion === undefined) return null;
   const { metadataVersion, groupEpoch, assignmentEpoch } = entry;
@@ -183,6 +220,7 @@ function versionLabel(entry) {
   return h("small", { title }, `v${metadataVersion}`);
 }
 
-export function stateKind(state) {
+/** @param {string} state */
+function stateKind(state) {
   return { STABLE: "good", RECONCILING: "ongoing", ASSIGNING: "ongoing", EMPTY: "off" }[state] || "";
 }

@@ -7,6 +7,7 @@ const MAX_GROWTH = 8;
 /** A string, an empty object or array, a punctuation mark, or another value. */
 const TOKEN = /"[^"\\]*(?:\\.[^"\\]*)*"|\{\s*\}|\[\s*\]|[{}[\],:]|[^\s{}[\],:]+/g;
 
+/** @param {string} text */
 function isObjectOrArray(text) {
   if (text.length > MAX_INPUT_LENGTH || !/^\s*[{[]/.test(text)) return false;
   try {
@@ -17,7 +18,10 @@ function isObjectOrArray(text) {
   }
 }
 
-/** Returns a JSON object or array with one value per line, or null for any other or larger text. */
+/**
+ * Returns a JSON object or array with one value per line, or null for any other or larger text.
+ * @param {string} text
+ */
 export function indentJson(text) {
   if (!isObjectOrArray(text)) return null;
   let depth = 0;

@@ -1,16 +1,21 @@
 // Finds the messages of one key, newest first, and shows what became of each in the group.
 
-import { h, badge, isolated, table } from "./dom.js";
+import { h, badge, isolated, placeholder, table } from "./dom.js";
 import { get, monitoringPath } from "./api.js";
-import { count, plural, shards, time } from "./format.js";
-import { compareIds, idMillis } from "./model.js";
+import { count, plural, shards } from "./format.js";
+import { compareIds, idMillis, placeOf } from "./model.js";
 import { errorText, fieldsOnRequest, preview } from "./payloads.js";
+import { time } from "./times.js";
 import { groupUrl, keyParameters, queryOf } from "./urls.js";
 
+/** @import { Bounds, ReadOptions, SearchRange } from "./search-range.js" */
+/** @typedef {Bounds & {cursor?: Maybe<string>}} Step */
+
+/** The text and the colour. Redis does not record why a message was acknowledged, so that is not green. */
 const STATES = {
   UNREAD: ["unread", "off"],
   PENDING: ["pending", "ongoing"],
-  ACKNOWLEDGED: ["acknowledged", "good"],
+  ACKNOWLEDGED: ["acknowledged", "off"],
   DEAD_LETTERED: ["dead-lettered", "bad"],
 };
 /** The most messages that one request for their states returns. */
@@ -22,127 +27,172 @@ const COLUMNS = [
   { name: "Fields", class: "rest" },
 ];
 
-function placeOf({ shardIndex, id }) {
-  return `${id} in shard ${shardIndex}`;
-}
-
-function isUnfinished({ state }) {
-  return state === "UNREAD" || state === "PENDING";
+/**
+ * A dead letter can still be redriven or purged.
+ * @param {Api.KeyMessage} message
+ */
+function mayChange({ state }) {
+  return state !== "ACKNOWLEDGED";
 }
 
 export class KeySearch {
-  constructor(group, { key, from, to }) {
-    Object.assign(this, { group, key });
-    /** The parameters of the next request for older messages. */
-    this.older = { from, to };
-    /** Those of the next request for new messages, once there has been a response. */
-    this.newer = null;
-    this.shown = [];
-    this.hasMore = true;
-    this.moreText = "Show older";
-    this.progress = null;
-    /** The rendered fields of each message, which stay open when its row is rendered again. */
-    this.fields = new Map();
+  /**
+   * Where the search for older messages continues.
+   * @type {Maybe<string>}
+   */
+  #olderCursor = null;
+  /**
+   * The next request for new messages, once there has been a response.
+   * @type {Step | null}
+   */
+  #newer = null;
+  /** @type {Api.ShardSet} */
+  #shards = [];
+  /** @type {Api.KeyMessage[]} */
+  shown = [];
+  hasMore = true;
+  moreText = "Show older";
+  /** @type {{done: number, total: number} | null} */
+  progress = null;
+
+  /**
+   * @param {GroupName} group
+   * @param {Api.FieldText} key
+   * @param {SearchRange} range
+   */
+  constructor(group, key, range) {
+    this.group = group;
+    this.key = key;
+    this.range = range;
   }
 
-  /** Runs one bounded step of the coordinator's search. */
-  step(parameters, limit, signal) {
-    const query = queryOf({ ...keyParameters(this.key), limit, ...parameters });
+  /**
+   * Runs one bounded step of the coordinator's search.
+   * @param {Step} step
+   * @param {number} limit
+   * @param {AbortSignal} signal
+   * @returns {Promise<Api.SearchResponse>}
+   */
+  #step(step, limit, signal) {
+    const query = queryOf({ ...keyParameters(this.key), limit, ...step });
     return get(`${monitoringPath(this.group, "messages")}?${query}`, { signal });
   }
 
-  /** Appends up to `limit` older messages to `shown`. After a failure, it continues where it was. */
+  /**
+   * Runs steps until they have found `limit` messages, or all.
+   * @param {Step} start
+   * @param {number} limit
+   * @param {AbortSignal} signal
+   */
+  async #find(start, limit, signal) {
+    const found = [];
+    for (let step = start; ;) {
+      const page = await this.#step(step, Math.min(limit - found.length, UPDATE_PAGE), signal);
+      found.push(...page.messages);
+      if (!page.next || found.length >= limit) return { found, follow: { ...start, cursor: page.follow } };
+      step = { ...start, cursor: page.next };
+    }
+  }
+
+  /**
+   * Appends up to `limit` older messages to `shown`. After a failure, it continues where it was.
+   * @param {number} limit
+   * @param {ReadOptions} options
+   */
   async readMore(limit, { signal, onProgress }) {
     const wanted = this.shown.length + limit;
     while (this.hasMore && this.shown.length < wanted) {
-      const page = await this.step(this.older, wanted - this.shown.length, signal);
+      const step = { ...this.range.bounds, cursor: this.#olderCursor };
+      const page = await this.#step(step, wanted - this.shown.length, signal);
+      this.range.resolve(page);
       if (page.messages.length) this.shown = [...this.shown, ...page.messages];
-      this.newer ??= { ...this.older, cursor: page.follow };
-      this.older = { ...this.older, cursor: page.next };
-      this.hasMore = page.next !== null;
+      this.#newer ??= { ...this.range.bounds, cursor: page.follow };
+      this.#olderCursor = page.next;
+      this.hasMore = Boolean(page.next);
       this.progress = { done: page.scanned, total: page.total };
-      this.shards = page.shards.map((shard) => shard.shardIndex);
+      this.#shards = page.shards;
       onProgress();
     }
   }
 
-  /** Adds new messages, updates those that were unfinished, and keeps the newest `limit`. */
+  /**
+   * Adds new messages, updates the others, and keeps the newest `limit`.
+   * @param {number} limit
+   * @param {ReadOptions} options
+   */
   async readArrivals(limit, options) {
-    if (this.hasMore) {
+    if (this.hasMore || !this.#newer) {
       await this.readMore(limit - this.shown.length, options);
       this.hasMore = false;
       return;
     }
-    const oldestUnfinished = this.shown.findLast(isUnfinished);
-    const start = oldestUnfinished ? { from: oldestUnfinished.id } : this.newer;
-    const found = [];
-    let page = { next: start.cursor };
-    do {
-      page = await this.step({ ...start, cursor: page.next }, limit - found.length, options.signal);
-      found.push(...page.messages);
-    } while (page.next && found.length < limit);
-    this.newer = { ...start, cursor: page.follow };
-
+    await this.#updateStates(options.signal);
+    const { found, follow } = await this.#find(this.#newer, limit, options.signal);
+    this.#newer = follow;
     const places = new Set(found.map(placeOf));
-    const merged = [...found, ...this.shown.filter((message) => !places.has(placeOf(message)))].slice(
-      0,
-      limit,
+    const older = this.shown.filter((message) => !places.has(placeOf(message)));
+    if (found.length) this.shown = [...found, ...older].slice(0, limit);
+  }
+
+  /**
+   * Updates the shown messages, and returns whether newer ones have arrived.
+   * @param {AbortSignal} signal
+   */
+  async isOutdated(signal) {
+    await this.#updateStates(signal);
+    if (!this.#newer) return false;
+    const { found, follow } = await this.#find(this.#newer, 1, signal);
+    if (!found.length) this.#newer = follow;
+    return found.length > 0;
+  }
+
+  /**
+   * Reads the messages again whose state may change. Those that are gone are no longer shown.
+   * @param {AbortSignal} signal
+   */
+  async #updateStates(signal) {
+    const ids = this.shown
+      .filter(mayChange)
+      .map((message) => message.id)
+      .sort(compareIds);
+    if (!ids.length) return;
+    const { found } = await this.#find({ from: ids[0], to: ids.at(-1) }, Infinity, signal);
+    const current = new Map(found.map((message) => [placeOf(message), message]));
+    this.shown = this.shown.flatMap((message) =>
+      mayChange(message) ? (current.get(placeOf(message)) ?? []) : message,
     );
-    this.replaceShown(merged);
-  }
-
-  /** Reads the unfinished messages again, and returns them. Those that are gone are no longer shown. */
-  async updateUnfinished(signal) {
-    const unfinished = this.shown.filter(isUnfinished);
-    if (!unfinished.length) return [];
-    const ids = unfinished.map((message) => message.id).sort(compareIds);
-    const current = new Map(unfinished.map((message) => [placeOf(message), null]));
-    let cursor;
-    do {
-      const page = await this.step({ from: ids[0], to: ids.at(-1), cursor }, UPDATE_PAGE, signal);
-      for (const message of page.messages) {
-        if (current.has(placeOf(message))) current.set(placeOf(message), message);
-      }
-      cursor = page.next;
-    } while (cursor);
-    const update = (message) => (current.has(placeOf(message)) ? current.get(placeOf(message)) : message);
-    this.replaceShown(this.shown.map(update).filter(Boolean));
-    return [...current.values()].filter(Boolean);
-  }
-
-  /** Keeps the same array if nothing has changed, so that it is not rendered again. */
-  replaceShown(messages) {
-    if (JSON.stringify(messages) !== JSON.stringify(this.shown)) this.shown = messages;
   }
 
   describe() {
     if (!this.progress) return "";
     const { done, total } = this.progress;
-    const searched = done < total && this.older.cursor ? `${count(done)} of ${count(total)}` : count(done);
-    const where = this.shards.length ? ` in ${shards(this.shards)} and the dead letters` : "";
+    const searched = done < total && this.#olderCursor ? `${count(done)} of ${count(total)}` : count(done);
+    const where = this.#shards.length ? ` in ${shards(this.#shards)} and the dead letters` : "";
     return `Found ${plural(this.shown.length, "message")} among ${searched}${where}.`;
   }
 
   render() {
     if (!this.shown.length) {
-      const text = "No message has this key. Keys match exactly, and retention removes old messages.";
-      return this.hasMore ? null : h("p", { class: "placeholder" }, text);
+      const where = this.range.isLimited ? "in this range" : "among those that are stored";
+      const text = `No message with this key was found ${where}. Keys match exactly, and retention removes old messages.`;
+      return this.hasMore ? null : placeholder(text);
     }
-    const fieldsOf = (message) =>
-      this.fields.get(placeOf(message)) ?? fieldsOnRequest(this.group, preview(message), message);
-    this.fields = new Map(this.shown.map((message) => [placeOf(message), fieldsOf(message)]));
-    const rows = this.shown.map((message) => [
-      time(idMillis(message.id)),
-      [h("span", { class: "name" }, message.id), h("small", {}, `shard ${message.shardIndex}`)],
-      this.stateCell(message),
-      this.fields.get(placeOf(message)),
-    ]);
+    const rows = this.shown.map((message) => ({
+      key: placeOf(message),
+      cells: [
+        time(idMillis(message.id)),
+        [h("span", { class: "name" }, message.id), h("small", {}, `shard ${message.shardIndex}`)],
+        this.#stateCell(message),
+        fieldsOnRequest(this.group, preview(message), message),
+      ],
+    }));
     return table("Messages", COLUMNS, rows, { class: "cards key-messages" });
   }
 
-  stateCell(message) {
+  /** @param {Api.KeyMessage} message */
+  #stateCell(message) {
     const { state, keyState, attempts, lastError, deadLetterId } = message;
-    const [text, kind] = STATES[state] ?? [state, ""];
+    const [text, kind] = (state && STATES[state]) ?? [state ?? "unknown", ""];
     const facts = [keyState?.toLowerCase(), attempts ? plural(attempts, "attempt") : null].filter(Boolean);
     const deadLetters = groupUrl(this.group, "dead-letters", keyParameters(this.key));
     return [
@@ -152,21 +202,23 @@ export class KeySearch {
         badge(text, kind),
         " ",
         facts.join(", "),
-        deadLetterId ? [" · ", h("a", { href: deadLetters }, "dead letter")] : null,
+        deadLetterId && [" · ", h("a", { href: deadLetters }, "dead letter")],
       ),
-      lastError ? h("div", {}, errorText(lastError)) : null,
+      lastError && h("div", {}, errorText(lastError)),
       notesOf(message).map((note) => h("small", {}, note)),
     ];
   }
 }
 
-function notesOf({ blockedBy, isSkipped, redrivenFrom, redrivenAs, onlyGroup, isDeleted }) {
+/** @param {Api.KeyMessage} message */
+function notesOf({ state, blockedBy, isSkipped, redrivenFrom, redrivenAs, onlyGroup, isDeleted }) {
   return [
+    state === "ACKNOWLEDGED" && "handled, discarded, purged or passed over by a seek",
     blockedBy && `waits for ${blockedBy}`,
     isSkipped && "skipped, and not yet acknowledged",
     redrivenFrom && `redriven copy of ${placeOf(redrivenFrom)}`,
     redrivenAs && `redriven as ${placeOf(redrivenAs)}`,
-    onlyGroup && ["handled only by the group ", isolated(onlyGroup)],
+    onlyGroup && ["only for the group ", isolated(onlyGroup)],
     isDeleted && "no longer in its shard",
   ].filter(Boolean);
 }

@@ -1,24 +1,30 @@
 // The login page and the current session.
 
-import { h, button, replace } from "./dom.js";
+import { h, button, errorLine, replace } from "./dom.js";
 import { get, hasToken, post, setToken } from "./api.js";
-import { textField } from "./dialog.js";
+import { textField } from "./fields.js";
 
-/** Fetches `{authenticationRequired, user, roles}`. */
+/** @returns {Promise<Api.SessionResponse>} */
 export function readSession() {
   return get("monitoring/session", { ignoreUnauthorized: true });
 }
 
+/** @param {Api.SessionResponse} session */
 export function canWrite(session) {
   return session.roles.includes("WRITE") || session.roles.includes("ADMIN");
 }
 
+/** @param {Api.SessionResponse} session */
 export function canReadMessages(session) {
   return session.roles.includes("MESSAGES") || session.roles.includes("ADMIN");
 }
 
 export class LoginPage {
-  constructor({ reason, onDone }) {
+  /**
+   * @param {string} reason
+   * @param {() => void} onDone
+   */
+  constructor(reason, onDone) {
     const name = textField("User", "", {
       required: true,
       autocomplete: "username",
@@ -44,6 +50,7 @@ export class LoginPage {
       submit.disabled = true;
       message.replaceChildren();
       try {
+        /** @type {Api.LoginResponse} */
         const response = await post(
           "auth/login",
           { username: name.input.value, password: password.input.value },
@@ -52,7 +59,7 @@ export class LoginPage {
         setToken(response.accessToken);
         onDone();
       } catch (error) {
-        replace(message, h("p", { class: "error" }, error.message));
+        replace(message, errorLine(error));
         password.input.select();
       } finally {
         submit.disabled = false;
@@ -68,10 +75,14 @@ export class LoginPage {
   }
 
   stop() {}
-  tick() {}
 }
 
-/** Renders the user name, roles and logout button. */
+/**
+ * Renders the user name, roles and logout button.
+ * @param {HTMLElement} element
+ * @param {Api.SessionResponse} session
+ * @param {() => void} onLogout
+ */
 export function renderUser(element, session, onLogout) {
   if (!session.authenticationRequired) {
     replace(

@@ -1,13 +1,21 @@
 // The shard map: one element per shard, or a single canvas for large groups.
 
-import { h, button, isolated, setText, setAttribute, replace } from "./dom.js";
-import { CAUSES, COLOURS, lagText, problemLabel, STATES } from "./model.js";
-import { amount, count, countdown, duration } from "./format.js";
+import { h, button, isolated, setText, setAttribute } from "./dom.js";
 import { storeNow } from "./clock.js";
+import { amount, count, duration } from "./format.js";
+import { CAUSES, COLOURS, lagText, problemLabel, STATES } from "./model.js";
+import { countdown } from "./times.js";
+import { update } from "./update.js";
+
+/** @import { GroupModel, MemberTags, Shard } from "./model.js" */
+/** @typedef {Record<"element" | "index" | "tag" | "note" | "age", HTMLElement> & {shown: string}} Cell */
 
 const MAX_CELLS = 400;
 
-/** Formats a shard's tooltip. */
+/**
+ * Formats a shard's tooltip.
+ * @param {Shard} shard
+ */
 function describe(shard) {
   return [
     `shard ${shard.index}: ${STATES[shard.state]}`,
@@ -24,32 +32,42 @@ function describe(shard) {
 }
 
 export class ShardMap {
-  constructor(tags, { onOpen }) {
+  /** @type {Shard[]} */
+  shards = [];
+  /** @type {Map<number, Cell>} */
+  cells = new Map();
+  /** @type {number | null} */
+  selected = null;
+  canvasLayout = { size: 1, columns: 1 };
+
+  /**
+   * @param {MemberTags} tags
+   * @param {(shardIndex: number) => void} onOpen
+   */
+  constructor(tags, onOpen) {
     this.tags = tags;
     this.onOpen = onOpen;
-    this.cells = new Map();
-    this.selected = null;
     this.grid = h("div", { class: "cells", role: "listbox", "aria-label": "Shards", tabindex: "0" });
     this.canvas = h("canvas", { class: "picture", role: "img", tabindex: "0", hidden: true });
     this.legend = h("ul", { class: "legend" });
     this.detail = h("div", { class: "detail" });
     this.element = h("div", { class: "map" }, this.grid, this.canvas, this.legend, this.detail);
     this.grid.addEventListener("click", (event) => {
-      const cell = event.target.closest("[data-shard]");
-      if (cell) this.toggleSelection(Number(cell.dataset.shard));
+      const cell = event.target instanceof Element && event.target.closest("[data-shard]");
+      if (cell) this.toggleSelection(Number(cell.getAttribute("data-shard")));
     });
     this.canvas.addEventListener("click", (event) => {
       const { size, columns } = this.canvasLayout;
       const at = Math.floor(event.offsetY / size) * columns + Math.floor(event.offsetX / size);
-      if (this.shards[at]) this.toggleSelection(this.shards[at].index);
+      const shard = this.shards[at];
+      if (shard) this.toggleSelection(shard.index);
     });
-    for (const element of [this.grid, this.canvas])
-      element.addEventListener("keydown", (event) => this.onKeyDown(event));
-    new ResizeObserver(() => this.shards && this.canvas.hidden === false && this.draw()).observe(
-      this.element,
-    );
+    this.grid.addEventListener("keydown", (event) => this.onKeyDown(event));
+    this.canvas.addEventListener("keydown", (event) => this.onKeyDown(event));
+    new ResizeObserver(() => !this.canvas.hidden && this.draw()).observe(this.element);
   }
 
+  /** @param {GroupModel} model */
   update(model) {
     this.shards = model.shards;
     const many = this.shards.length > MAX_CELLS;
@@ -63,6 +81,7 @@ export class ShardMap {
 
   updateCells() {
     const seen = new Set();
+    const elements = [];
     for (const shard of this.shards) {
       seen.add(shard.index);
       let cell = this.cells.get(shard.index);
@@ -88,27 +107,30 @@ export class ShardMap {
         this.cells.set(shard.index, cell);
       }
       this.show(cell, shard);
+      elements.push(cell.element);
     }
     for (const [number, cell] of this.cells) {
       if (seen.has(number)) continue;
       cell.element.remove();
       this.cells.delete(number);
     }
-    let before = null;
-    for (const shard of this.shards) {
-      const { element } = this.cells.get(shard.index);
-      const wanted = before ? before.nextSibling : this.grid.firstChild;
-      if (wanted !== element) this.grid.insertBefore(element, wanted);
-      before = element;
+    let next = this.grid.firstChild;
+    for (const element of elements) {
+      if (element === next) next = element.nextSibling;
+      else this.grid.insertBefore(element, next);
     }
   }
 
+  /**
+   * @param {Cell} cell
+   * @param {Shard} shard
+   */
   show(cell, shard) {
     const { element } = cell;
     const memberId = shard.heldFor ?? shard.holder ?? shard.target;
     const from = memberId === null ? null : this.tags.of(memberId);
-    const moves = shard.state === "DRAINING" && shard.target !== null && shard.target !== shard.holder;
-    const to = moves ? this.tags.of(shard.target) : null;
+    const moves = shard.state === "DRAINING" && shard.target !== shard.holder;
+    const to = moves && shard.target ? this.tags.of(shard.target) : null;
     const key = `${shard.state}|${from?.text}|${to?.text}|${shard.isUnconfirmed}`;
     setText(cell.index, String(shard.index));
     setText(cell.tag, from === null ? "–" : to ? `${from.text}→${to.text}` : from.text);
@@ -145,6 +167,7 @@ export class ShardMap {
     this.canvas.style.width = `${columns * size}px`;
     this.canvas.style.height = `${height}px`;
     const context = this.canvas.getContext("2d");
+    if (!context) return;
     context.scale(scale, scale);
     const style = getComputedStyle(this.element);
     const colours = Array.from({ length: COLOURS }, (_, at) =>
@@ -157,12 +180,12 @@ export class ShardMap {
       alarm: style.getPropertyValue("--alarm").trim(),
       text: style.getPropertyValue("--text").trim(),
     };
-    for (let at = 0; at < this.shards.length; at += 1) {
-      const shard = this.shards[at];
+    for (const [at, shard] of this.shards.entries()) {
       const x = (at % columns) * size;
       const y = Math.floor(at / columns) * size;
       const inner = size - 1;
-      const colour = (id) => (id === null ? theme.empty : colours[this.tags.of(id).colour]);
+      const colour = (/** @type {string | null} */ id) =>
+        (id && colours[this.tags.of(id).colour]) || theme.empty;
       if (shard.state === "OWNED") {
         context.fillStyle = colour(shard.holder);
         context.fillRect(x, y, inner, inner);
@@ -188,7 +211,7 @@ export class ShardMap {
       if (flowMark(shard)) {
         context.fillStyle = theme.text;
         context.fillRect(x + 1, y + 1, inner - 2, inner - 2);
-        context.fillStyle = shard.sample.problem ? theme.alarm : theme.hot;
+        context.fillStyle = shard.sample?.problem ? theme.alarm : theme.hot;
         context.fillRect(x + 2, y + 2, inner - 4, inner - 4);
       }
       if (shard.index === this.selected) {
@@ -200,9 +223,12 @@ export class ShardMap {
     setAttribute(this.canvas, "aria-label", `${count(this.shards.length)} shards; arrow keys choose one`);
   }
 
+  /** @param {GroupModel} model */
   updateLegend(model) {
+    const countOf = (/** @type {string} */ state) =>
+      model.shards.filter((shard) => shard.state === state).length;
     const rows = Object.entries(STATES)
-      .filter(([state]) => model.counts[state] > 0 || state === "OWNED")
+      .filter(([state]) => countOf(state) > 0 || state === "OWNED")
       .map(([state, label]) =>
         h(
           "li",
@@ -213,7 +239,7 @@ export class ShardMap {
             "data-colour": state === "UNOWNED" || state === "PAUSED" ? null : 0,
             "data-to": state === "DRAINING" ? 1 : null,
           }),
-          `${count(model.counts[state])} ${label}`,
+          `${count(countOf(state))} ${label}`,
         ),
       );
     for (const mark of ["hot", "degraded"]) {
@@ -223,12 +249,10 @@ export class ShardMap {
           h("li", {}, h("span", { class: "cell sample", "data-flow": mark }), `${count(marked)} ${mark}`),
         );
     }
-    const text = rows.map((row) => row.textContent).join();
-    if (text === this.legendText) return;
-    this.legendText = text;
-    replace(this.legend, rows);
+    update(this.legend, rows);
   }
 
+  /** @param {number} number */
   toggleSelection(number) {
     this.selected = this.selected === number ? null : number;
     if (this.canvas.hidden) {
@@ -239,53 +263,60 @@ export class ShardMap {
         "aria-activedescendant",
         this.selected === null ? null : `shard-${this.selected}`,
       );
-      this.cells.get(this.selected)?.element.scrollIntoView({ block: "nearest" });
+      this.cells.get(number)?.element.scrollIntoView({ block: "nearest" });
     } else this.draw();
     this.updateDetail();
   }
 
-  /** Arrow keys, Home and End select a shard. Enter opens its messages; Escape deselects it. */
+  /**
+   * Arrow keys, Home and End select a shard. Enter opens its messages; Escape deselects it.
+   * @param {KeyboardEvent} event
+   */
   onKeyDown(event) {
-    if (!this.shards?.length) return;
+    if (!this.shards.length) return;
     const at = this.shards.findIndex((shard) => shard.index === this.selected);
     const columns = this.canvas.hidden ? this.columns() : this.canvasLayout.columns;
+    /** @type {Record<string, number>} */
     const steps = { ArrowRight: 1, ArrowLeft: -1, ArrowDown: columns, ArrowUp: -columns };
     let to = null;
-    if (event.key in steps) to = at < 0 ? 0 : at + steps[event.key];
+    const step = steps[event.key];
+    if (step) to = at < 0 ? 0 : at + step;
     else if (event.key === "Home") to = 0;
     else if (event.key === "End") to = this.shards.length - 1;
-    else if (event.key === "Enter" && at >= 0) this.onOpen(this.selected);
-    else if (event.key === "Escape" && at >= 0) this.toggleSelection(this.selected);
+    else if (event.key === "Enter" && this.selected !== null) this.onOpen(this.selected);
+    else if (event.key === "Escape" && this.selected !== null) this.toggleSelection(this.selected);
     else return;
     event.preventDefault();
-    if (to === null || to < 0 || to >= this.shards.length || to === at) return;
-    this.toggleSelection(this.shards[to].index);
+    const shard = to === null || to === at ? null : this.shards[to];
+    if (shard) this.toggleSelection(shard.index);
   }
 
   columns() {
-    const elements = [...this.grid.children];
+    const elements = [...this.grid.children].filter((element) => element instanceof HTMLElement);
     const top = elements[0]?.offsetTop;
     const next = elements.findIndex((element) => element.offsetTop !== top);
     return next < 0 ? elements.length : next;
   }
 
   updateDetail() {
-    const shard = this.shards?.find((item) => item.index === this.selected);
-    const renderKey = shard ? describe(shard) : "";
-    if (renderKey === this.detailText) return;
-    this.detailText = renderKey;
-    if (!shard) return replace(this.detail);
-    const row = (name, ...value) => [h("dt", {}, name), h("dd", {}, value)];
-    const member = (id) => (id === null ? "none" : [chip(this.tags, id), " ", isolated(id)]);
-    replace(
+    const shard = this.shards.find((item) => item.index === this.selected);
+    if (!shard) return update(this.detail);
+    /**
+     * @param {string} name
+     * @param {Content} value
+     */
+    const row = (name, value) => [h("dt", {}, name), h("dd", {}, value)];
+    const member = (/** @type {Maybe<string>} */ id) =>
+      id ? [chip(this.tags, id), " ", isolated(id)] : "none";
+    update(
       this.detail,
       h(
         "div",
         { class: "detail-head" },
         h("strong", {}, `Shard ${shard.index}`),
         h("span", { class: "badge", "data-state": shard.state }, STATES[shard.state]),
-        button("Messages", () => this.onOpen(shard.index), { "data-key": "open-shard" }),
-        button("Close", () => this.toggleSelection(shard.index), { "data-key": "close-shard" }),
+        button("Messages", () => this.onOpen(shard.index)),
+        button("Close", () => this.toggleSelection(shard.index)),
       ),
       h(
         "dl",
@@ -323,7 +354,7 @@ export class ShardMap {
         shard.state === "HELD"
           ? [
               row("Shard hold for", member(shard.heldFor)),
-              row("Cause", CAUSES[shard.cause] || "the member was fenced"),
+              row("Cause", CAUSES[shard.cause ?? ""] || "the member was fenced"),
               row("Free in", countdown(shard.until, "any moment")),
             ]
           : null,
@@ -333,18 +364,29 @@ export class ShardMap {
   }
 }
 
-/** Renders a member's coloured letter tag. */
+/**
+ * Renders a member's coloured letter tag.
+ * @param {MemberTags} tags
+ * @param {string} id
+ */
 export function chip(tags, id) {
   const tag = tags.of(id);
   return h("span", { class: "chip", "data-colour": tag.colour, title: id }, tag.text);
 }
 
-/** Renders a member's tag followed by its ID. */
+/**
+ * Renders a member's tag followed by its ID.
+ * @param {MemberTags} tags
+ * @param {string} id
+ */
 export function namedChip(tags, id) {
   return [chip(tags, id), " ", h("span", { class: "name" }, id)];
 }
 
-/** Returns the short status shown inside a cell. */
+/**
+ * Returns the short status shown inside a cell.
+ * @param {Shard} shard
+ */
 function note(shard) {
   if (shard.state === "DRAINING") return `${shard.inFlight === null ? "?" : count(shard.inFlight)} in flight`;
   if (shard.state === "HELD")
@@ -353,10 +395,12 @@ function note(shard) {
   return shard.problem ? problemLabel(shard.problem.kind) : "";
 }
 
+/** @param {Shard} shard */
 function flowMark({ sample }) {
   return sample?.problem ? "degraded" : sample?.hot ? "hot" : null;
 }
 
+/** @param {Shard} shard */
 function age(shard) {
   if (shard.state === "DRAINING" && shard.since !== null) return `for ${duration(storeNow() - shard.since)}`;
   return shard.sample?.hot ? `hot: ${lagText(shard.sample.backlog)}` : "";

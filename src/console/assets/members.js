@@ -1,128 +1,96 @@
 // The paginated member table with lease countdowns.
 
-import { h, badge, button, replace, setAttribute, table } from "./dom.js";
-import { amount, ago, count, countdown, elapsed, plural, ranges, tick, time } from "./format.js";
+import { h, badge, button, placeholder, setAttribute, table } from "./dom.js";
 import { storeNow } from "./clock.js";
+import { amount, count, indexesOf, plural, ranges } from "./format.js";
 import { chip } from "./map.js";
 import { CAUSES } from "./model.js";
+import { Paging } from "./paging.js";
+import { ago, countdown, elapsed, time } from "./times.js";
+import { update } from "./update.js";
 
-const PAGE_SIZE = 25;
+/** @import { GroupModel, Member, MemberTags } from "./model.js" */
+
+const COLUMNS = ["Member", "State", "Lease", "Assigned", "Revoking", "Epoch", "Last heartbeat"];
 /** The number of shard ranges that fit in a cell. */
 const MAX_RANGES = 4;
 
-/** Draining members come first, terminated members last. */
+/**
+ * Draining members come first, terminated members last.
+ * @param {Member} member
+ */
 function sortRank(member) {
   if (member.draining.length) return 0;
   return member.live ? 1 : 2;
 }
 
 export class Members {
-  constructor(tags, { canWrite, onEvict }) {
-    Object.assign(this, { tags, canWrite, onEvict, page: 0, filter: "" });
-    this.search = h("input", {
-      type: "search",
-      id: "member-filter",
-      placeholder: "Filter by id",
-      "aria-label": "Filter members by id",
-      on: {
-        input: () => {
-          this.filter = this.search.value;
-          this.page = 0;
-          this.show();
-        },
-      },
-    });
-    this.body = h("div");
-    this.pager = h("div", { class: "pager" });
-    this.element = h("div", {}, this.body, this.pager);
+  /** @type {Member[]} */
+  #members = [];
+  /**
+   * The shards that terminated members still report.
+   * @type {Map<Maybe<string>, number[]>}
+   */
+  reportedShards = new Map();
+  #paging = new Paging("member", () => this.#show());
+  search = h("input", {
+    type: "search",
+    id: "member-filter",
+    placeholder: "Filter by id",
+    "aria-label": "Filter members by id",
+    on: { input: () => this.#paging.turnTo(0) },
+  });
+  element = h("div");
+
+  /**
+   * @param {MemberTags} tags
+   * @param {((memberId: string) => void) | null} onEvict Null for users who may not write.
+   */
+  constructor(tags, onEvict) {
+    this.tags = tags;
+    this.onEvict = onEvict;
   }
 
-  update(model, { problems }) {
-    this.reportedShards = new Map(
-      problems
-        .filter((row) => row.kind === "MEMBER_MISBEHAVING")
-        .map((row) => [row.memberId, row.shards.map((shard) => shard.shardIndex)]),
-    );
-    this.model = model;
-    this.show();
+  /**
+   * @param {GroupModel} model
+   * @param {Api.Problem[]} problems
+   */
+  update(model, problems) {
+    const misbehaving = problems.filter((row) => row.kind === "MEMBER_MISBEHAVING");
+    this.reportedShards = new Map(misbehaving.map((row) => [row.memberId, indexesOf(row.shards)]));
+    this.#members = model.members;
+    this.#show();
   }
 
-  show() {
-    const query = this.filter.toLowerCase();
-    const matches = this.model.members
-      .filter(
-        (member) =>
-          !query ||
-          member.id.toLowerCase().includes(query) ||
-          (member.name || "").toLowerCase().includes(query),
-      )
-      .sort((a, b) => sortRank(a) - sortRank(b) || (a.id < b.id ? -1 : 1));
-    const pages = Math.max(1, Math.ceil(matches.length / PAGE_SIZE));
-    this.page = Math.min(this.page, pages - 1);
-    const shown = matches.slice(this.page * PAGE_SIZE, (this.page + 1) * PAGE_SIZE);
-    this.search.hidden = this.model.members.length <= 8 && !this.filter;
-    const renderKey = JSON.stringify([
-      this.page,
-      pages,
-      matches.length,
-      shown,
-      this.model.members.length,
-      [...this.reportedShards],
-    ]);
-    if (renderKey === this.renderKey) return;
-    this.renderKey = renderKey;
-    const columns = ["Member", "State", "Lease", "Assigned", "Revoking", "Epoch", "Last heartbeat"];
-    if (this.canWrite) columns.push({ name: "Actions", class: "actions" });
-    const rows = shown.map((member) => ({
+  #show() {
+    const query = this.search.value.toLowerCase();
+    const matches = this.#members
+      .filter(({ id, name }) => id.toLowerCase().includes(query) || name?.toLowerCase().includes(query))
+      .sort((one, other) => sortRank(one) - sortRank(other) || (one.id < other.id ? -1 : 1));
+    this.search.hidden = this.#members.length <= 8 && !query;
+    const { items, page, controls } = this.#paging.slice(matches);
+    const columns = this.onEvict ? [...COLUMNS, { name: "Actions", class: "actions" }] : COLUMNS;
+    const rows = items.map((member) => ({
       key: member.id,
       class: member.live ? "" : "over",
       cells: this.cells(member),
     }));
-    replace(
-      this.body,
-      shown.length
-        ? table("Members", columns, rows, { class: "cards members" })
-        : h(
-            "p",
-            { class: "placeholder" },
-            this.filter
-              ? "No members match the filter."
-              : "No members yet. A consumer joins with its first heartbeat.",
-          ),
-    );
-    replace(
-      this.pager,
-      pages > 1
-        ? [
-            button(
-              "Previous",
-              () => {
-                this.page -= 1;
-                this.show();
-              },
-              { disabled: this.page === 0, "data-key": "members-previous" },
-            ),
-            h(
-              "span",
-              {},
-              `${count(this.page * PAGE_SIZE + 1)}–${count(this.page * PAGE_SIZE + shown.length)} of ${count(matches.length)}`,
-            ),
-            button(
-              "Next",
-              () => {
-                this.page += 1;
-                this.show();
-              },
-              { disabled: this.page === pages - 1, "data-key": "members-next" },
-            ),
-          ]
-        : null,
+    const none = query
+      ? "No members match the filter."
+      : "No members. A consumer joins with its first heartbeat.";
+    update(
+      this.element,
+      rows.length
+        ? table("Members", columns, rows, { class: "cards members", "data-key": `${page} ${query}` })
+        : placeholder(none),
+      controls,
     );
     this.tick();
   }
 
+  /** @param {Member} member */
   cells(member) {
-    const cells = [
+    return [
       this.nameCell(member),
       stateCell(member),
       member.live
@@ -132,11 +100,11 @@ export class Members {
       revokingCell(member),
       epochCell(member),
       member.isBlocked ? time(member.lastHeartbeatAt) : ago(member.lastHeartbeatAt),
+      member.live && this.evictButton(member),
     ];
-    if (this.canWrite) cells.push(member.live ? this.evictButton(member) : "");
-    return cells;
   }
 
+  /** @param {Member} member */
   nameCell(member) {
     const hasOwnName = member.name && member.name !== member.id;
     return h(
@@ -148,10 +116,11 @@ export class Members {
     );
   }
 
+  /** @param {Member} member */
   assignedCell(member) {
-    if (!member.live && this.reportedShards.has(member.id)) {
-      const reported = ranges(this.reportedShards.get(member.id), MAX_RANGES);
-      return h("span", { class: "alarm-text" }, `still reports ${reported}`);
+    const reported = this.reportedShards.get(member.id);
+    if (!member.live && reported) {
+      return h("span", { class: "alarm-text" }, `still reports ${ranges(reported, MAX_RANGES)}`);
     }
     const { reads, target, unconfirmed, unconfirmedSince } = member;
     const parts = [h("span", { class: "number", title: reads.join(", ") }, plural(reads.length, "shard"))];
@@ -167,14 +136,15 @@ export class Members {
     return parts;
   }
 
+  /** @param {Member} member */
   evictButton(member) {
-    return button("Evict", () => this.onEvict(member), {
+    return button("Evict", () => this.onEvict?.(member.id), {
       class: "small",
-      "data-key": `evict-${member.id}`,
       "aria-label": `Evict ${member.id}`,
     });
   }
 
+  /** @param {Member} member */
   leaseBar(member) {
     if (member.isBlocked) return h("small", {}, "as last persisted");
     const leaseBar = h(
@@ -182,13 +152,13 @@ export class Members {
       {
         class: "bar",
         "data-ends": member.leaseEndsAt,
-        "data-length": member.leaseEndsAt - member.lastHeartbeatAt,
+        "data-length": (member.leaseEndsAt ?? 0) - (member.lastHeartbeatAt ?? 0),
       },
       h("span", { class: "filled" }),
     );
     return h(
       "span",
-      { class: "lease", title: `the lease ends at ${new Date(member.leaseEndsAt).toISOString()}` },
+      { class: "lease" },
       leaseBar,
       countdown(member.leaseEndsAt, "expired"),
       member.hasWill ? h("small", {}, "a crash is noticed at once") : null,
@@ -197,27 +167,29 @@ export class Members {
 
   tick() {
     const now = storeNow();
-    for (const leaseBar of this.element.querySelectorAll(".bar")) {
+    for (const leaseBar of this.element.querySelectorAll("span")) {
+      if (!leaseBar.dataset.ends) continue;
       const share = Math.max(
         0,
         Math.min(1, (Number(leaseBar.dataset.ends) - now) / Math.max(1, Number(leaseBar.dataset.length))),
       );
-      leaseBar.firstChild.style.setProperty("--share", share.toFixed(3));
+      leaseBar.style.setProperty("--share", share.toFixed(3));
       setAttribute(leaseBar, "data-low", share < 0.25 ? "" : null);
     }
-    tick(this.element);
   }
 }
 
+/** @param {Member} member */
 function stateCell(member) {
   // The API reports a clean shutdown as EXPIRED, which reads as a crash.
   if (member.termination === "LEFT" && !member.live) return badge("LEFT", "off");
   let kind = "off";
   if (member.live) kind = member.draining.length ? "ongoing" : "good";
-  const cause = CAUSES[member.termination] || member.termination;
+  const cause = member.termination && (CAUSES[member.termination] ?? member.termination);
   return [badge(member.state, kind), cause ? h("small", {}, cause) : null];
 }
 
+/** @param {Member} member */
 function revokingCell(member) {
   if (!member.draining.length) return h("span", { class: "muted" }, "none");
   const deadline =
@@ -234,6 +206,7 @@ function revokingCell(member) {
   );
 }
 
+/** @param {Member} member */
 function epochCell({ epoch, confirmedEpoch, version, live }) {
   const title = `epoch ${epoch}, confirmed ${confirmedEpoch}; version ${version}`;
   return [
@@ -242,13 +215,16 @@ function epochCell({ epoch, confirmedEpoch, version, live }) {
   ];
 }
 
-/** Summarises the live members and the earliest lease expiry. */
+/**
+ * Summarises the live members and the earliest lease expiry.
+ * @param {GroupModel} model
+ */
 export function leaseSummary(model) {
   const live = model.members.filter((member) => member.live);
   if (!live.length) return "no live members";
   if (model.isBlocked) return `${plural(live.length, "live member")}, as last persisted`;
   return [
     `${plural(live.length, "live member")}, earliest lease expiry: `,
-    countdown(Math.min(...live.map((member) => member.leaseEndsAt)), "now"),
+    countdown(Math.min(...live.map((member) => member.leaseEndsAt ?? Infinity)), "now"),
   ];
 }

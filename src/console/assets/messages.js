@@ -3,11 +3,19 @@
 // A `KeySearch` or a `ShardSearch` reads and renders the messages. This module runs it, shows its
 // progress and stops it.
 
-import { h, button, replace, setAttribute, setText } from "./dom.js";
-import { parseDuration } from "./format.js";
+import { h, button, errorLine, messageOf, placeholder, replace, setAttribute, setText } from "./dom.js";
+import { ApiError } from "./api.js";
+import { FilterInput } from "./filter-input.js";
 import { KeySearch } from "./key-search.js";
+import { Throttle } from "./live.js";
+import { canReadMessages } from "./login.js";
+import { SearchRange } from "./search-range.js";
 import { ShardSearch } from "./shard-search.js";
-import { groupUrl, keyOf, visit } from "./urls.js";
+import { update } from "./update.js";
+import { groupUrl, keyOf, keyParameters, visit } from "./urls.js";
+
+/** @import { ReadOptions } from "./search-range.js" */
+/** @typedef {KeySearch | ShardSearch} Search */
 
 const LIMIT = 20;
 const FOLLOW_MS = 1_000;
@@ -16,195 +24,252 @@ const BACKOFF_FACTOR = 4;
 /** Following keeps this many of the newest messages on the page. */
 const FOLLOW_LIMIT = 200;
 
-/** Converts an age such as `10m`, or a time, to milliseconds. The API checks any other text. */
-function bound(input) {
-  const age = parseDuration(input);
-  if (age !== null) return String(Math.max(0, Date.now() - age));
-  return /^\d{4}-\d\d-\d\d/.test(input) && Date.parse(input) >= 0 ? String(Date.parse(input)) : input;
+/** @param {string} name */
+function timeInput(name) {
+  const title = "An age such as 10m, a time such as 2026-01-31T12:00:00Z, or an entry ID";
+  return h("input", {
+    id: `messages-${name}`,
+    type: "text",
+    placeholder: "10m, time or id",
+    title,
+    autocomplete: "off",
+  });
+}
+
+class SearchForm {
+  /** @type {FilterInput<Api.FieldText>} */
+  #key = new FilterInput("messages-key", "such as an order number");
+  #inputs = {
+    since: timeInput("since"),
+    until: timeInput("until"),
+    shard: h("input", { id: "messages-shard", type: "number", min: 0, step: 1, placeholder: "all" }),
+    order: h(
+      "select",
+      { id: "messages-order" },
+      h("option", { value: "" }, "newest first"),
+      h("option", { value: "asc" }, "oldest first"),
+    ),
+  };
+  #follow = h("input", { id: "messages-follow", type: "checkbox", on: { change: () => this.#submit() } });
+
+  /** @param {GroupName} group */
+  constructor(group) {
+    this.group = group;
+    const submit = (/** @type {Event} */ event) => {
+      event.preventDefault();
+      this.#submit();
+    };
+    this.element = h(
+      "form",
+      { class: "line", on: { submit, input: () => this.#enableInputs() } },
+      h("label", {}, "Key ", this.#key.input),
+      h("label", {}, "Since ", this.#inputs.since),
+      h("label", {}, "Until ", this.#inputs.until),
+      h("label", {}, "Shard ", this.#inputs.shard),
+      h("label", {}, "Order ", this.#inputs.order),
+      h("label", { class: "check" }, this.#follow, " Follow"),
+      h("button", { type: "submit", class: "main" }, "Show"),
+    );
+  }
+
+  /** The coordinator chooses the shards and the order of a key's messages, and following has no end. */
+  #enableInputs() {
+    const { until, shard, order } = this.#inputs;
+    shard.disabled = this.#key.value !== "";
+    until.disabled = this.#follow.checked;
+    order.disabled = shard.disabled || until.disabled;
+  }
+
+  #submit() {
+    const values = Object.fromEntries(
+      Object.entries(this.#inputs).map(([name, input]) => [name, input.value]),
+    );
+    const follow = this.#follow.checked ? "on" : "";
+    visit(groupUrl(this.group, "messages", { ...keyParameters(this.#key.value), ...values, follow }));
+  }
+
+  /** @param {UrlParameters} parameters */
+  show(parameters) {
+    this.#key.value = keyOf(parameters);
+    for (const [name, input] of Object.entries(this.#inputs)) input.value = parameters[name] ?? "";
+    this.#follow.checked = Boolean(parameters.follow);
+    this.#enableInputs();
+  }
+}
+
+/**
+ * @param {GroupName} group
+ * @param {UrlParameters} parameters
+ */
+function createSearch(group, parameters) {
+  const { since = "", until = "", shard = "", order, follow } = parameters;
+  const range = new SearchRange({ from: since.trim(), to: follow ? "" : until.trim() });
+  const key = keyOf(parameters);
+  if (key) return new KeySearch(group, key, range);
+  return new ShardSearch(group, {
+    shard: /^\d+$/.test(shard) ? Number(shard) : null,
+    order: order === "asc" && !follow ? "asc" : "desc",
+    range,
+  });
 }
 
 export class Messages {
-  /** Without its form, it shows only what `open` is given. */
-  constructor(group, { hasForm = true } = {}) {
+  #bar = h("progress", { "aria-label": "Progress of the search" });
+  #note = h("span");
+  #stopButton = button("Stop", () => this.#stop(), { class: "small" });
+  #newButton = button("Show new messages", () => this.#start(), { class: "small main" });
+  #moreButton = button("", () => this.#run(), { hidden: true });
+  #status = h(
+    "div",
+    { class: "search-status", hidden: true },
+    this.#bar,
+    this.#stopButton,
+    this.#note,
+    this.#newButton,
+  );
+  #errorBox = h("div", { role: "alert" });
+  #result = h("div");
+  #throttle = new Throttle((error) =>
+    update(this.#errorBox, errorLine(`The messages cannot be refreshed: ${messageOf(error)}`)),
+  );
+  /** @type {UrlParameters} */
+  #parameters = {};
+  /** @type {Search | null} */
+  #search = null;
+  /** Ends the requests of the search, also those of a refresh. */
+  #abort = new AbortController();
+  /** @type {"running" | "interrupted" | "finished"} */
+  #state = "finished";
+  #isOutdated = false;
+  /** @type {{shown: unknown, hasMore: boolean} | null} */
+  #rendered = null;
+
+  /**
+   * Without its form, it shows only what `open` is given.
+   * @param {GroupName} group
+   * @param {Api.SessionResponse} session
+   */
+  constructor(group, session, { hasForm = true } = {}) {
     this.group = group;
-    const input = (name, placeholder) =>
-      h("input", { id: `messages-${name}`, type: "text", placeholder, autocomplete: "off" });
-    this.inputs = {
-      key: input("key", "such as an order number"),
-      since: input("since", "10m, time or id"),
-      until: input("until", "10m, time or id"),
-      shard: h("input", { id: "messages-shard", type: "number", min: 0, step: 1, placeholder: "all" }),
-      order: h(
-        "select",
-        { id: "messages-order" },
-        h("option", { value: "" }, "newest first"),
-        h("option", { value: "asc" }, "oldest first"),
-      ),
-    };
-    this.inputs.key.addEventListener("input", () => this.enableInputs());
-    this.follow = h("input", {
-      id: "messages-follow",
-      type: "checkbox",
-      on: { change: () => this.submit() },
-    });
-    const submit = (event) => {
-      event.preventDefault();
-      this.submit();
-    };
-    const form = h(
-      "form",
-      { class: "line", on: { submit } },
-      h("label", {}, "Key ", this.inputs.key),
-      h("label", {}, "Since ", this.inputs.since),
-      h("label", {}, "Until ", this.inputs.until),
-      h("label", {}, "Shard ", this.inputs.shard),
-      h("label", {}, "Order ", this.inputs.order),
-      h("label", { class: "check" }, this.follow, " Follow"),
-      h("button", { type: "submit", class: "main" }, "Show"),
-    );
-    // These elements are never replaced, so that progress cannot swallow a click.
-    this.bar = h("progress", { "aria-label": "Progress of the search" });
-    this.note = h("span");
-    this.stopButton = button("Stop", () => this.stop(), { class: "small" });
-    this.moreButton = button("", () => this.run(), { hidden: true });
-    this.errorBox = h("div", { role: "alert" });
-    this.result = h("div", { "aria-live": "polite" });
-    this.element = h(
-      "div",
-      {},
-      hasForm ? form : null,
-      h("div", { class: "search-status" }, this.bar, this.stopButton, this.note),
-      this.errorBox,
-      this.result,
-      h("div", { class: "pager" }, this.moreButton),
-    );
+    this.mayRead = canReadMessages(session);
+    this.form = hasForm && this.mayRead ? new SearchForm(group) : null;
+    const more = h("div", { class: "pager" }, this.#moreButton);
+    this.element = h("div", {}, this.form?.element, this.#status, this.#errorBox, this.#result, more);
   }
 
-  /** The coordinator chooses the shards and the order of a key's messages. */
-  enableInputs() {
-    const { key, shard, order } = this.inputs;
-    shard.disabled = order.disabled = key.value !== "";
-  }
-
-  submit() {
-    const enabled = Object.entries(this.inputs).filter(([, input]) => !input.disabled);
-    const parameters = Object.fromEntries(enabled.map(([name, input]) => [name, input.value]));
-    if (this.follow.checked) parameters.follow = "on";
-    // Without any parameter, the tab only shows its form.
-    if (!Object.values(parameters).some(Boolean)) parameters.shard = "all";
-    visit(groupUrl(this.group, "messages", parameters));
-  }
-
-  /** Starts the search that the URL's parameters describe, which ends the previous one. */
+  /**
+   * Starts the search that the URL's parameters describe. Without any, that is for the latest messages.
+   * @param {UrlParameters} parameters
+   */
   open(parameters) {
-    this.stop();
-    const key = keyOf(parameters);
-    const { since = "", until = "", order, follow } = parameters;
-    const shard = /^\d+$/.test(parameters.shard) ? parameters.shard : "";
-    const values = { key: key.base64 ? "" : key, since, until, shard, order: order === "asc" ? order : "" };
-    for (const [name, input] of Object.entries(this.inputs)) input.value = values[name];
-    this.follow.checked = Boolean(follow);
-    this.enableInputs();
-
-    const range = { from: bound(since.trim()), to: follow ? "" : bound(until.trim()) };
-    if (key) this.search = new KeySearch(this.group, { key, ...range });
-    else if (!Object.keys(parameters).length) this.search = null;
-    else
-      this.search = new ShardSearch(this.group, {
-        shard,
-        order: (!follow && values.order) || "desc",
-        ...range,
-      });
-    this.rendered = null;
-    replace(this.errorBox);
-    if (this.search) this.run();
-    else this.show();
+    if (!this.mayRead) return replace(this.#result, placeholder("Messages need the MESSAGES role."));
+    this.#parameters = parameters;
+    this.form?.show(parameters);
+    this.#start();
   }
 
-  stop() {
-    if (!this.running) return;
-    this.running.abort();
-    this.running = null;
-    this.isInterrupted = true;
-    this.show();
+  close() {
+    this.#abort.abort();
+    this.#search = null;
+  }
+
+  /** Updates the states of a finished search if that is due, and offers new messages. */
+  refresh() {
+    const search = this.#search;
+    const { signal } = this.#abort;
+    if (!search || this.#state !== "finished") return;
+    this.#throttle.runIfDue(async () => {
+      this.#isOutdated = await search.isOutdated(signal);
+      update(this.#errorBox);
+      this.#show();
+    });
+  }
+
+  #start() {
+    this.#search = createSearch(this.group, this.#parameters);
+    this.#isOutdated = false;
+    replace(this.#result);
+    this.#run();
+  }
+
+  #stop() {
+    this.#abort.abort();
+    this.#state = "interrupted";
+    this.#show();
   }
 
   /** Reads the next page, or follows the search until it is stopped. */
-  async run() {
-    const { search } = this;
-    this.running = new AbortController();
-    const { signal } = this.running;
-    const options = { signal, onProgress: () => this.show() };
-    this.isInterrupted = false;
-    replace(this.errorBox);
-    this.show();
+  async #run() {
+    const search = this.#search;
+    if (!search) return;
+    this.#abort.abort();
+    this.#abort = new AbortController();
+    const { signal } = this.#abort;
+    const options = { signal, onProgress: () => this.#show() };
+    this.#state = "running";
+    update(this.#errorBox);
+    this.#show();
     try {
-      if (this.follow.checked) await this.followUntilStopped(search, options);
+      if (this.#parameters.follow) await this.#followUntilStopped(search, options);
       else await search.readMore(LIMIT, options);
+      if (signal.aborted) return;
+      this.#state = "finished";
     } catch (error) {
       if (signal.aborted) return;
-      this.isInterrupted = true;
-      this.showError(error);
+      this.#state = "interrupted";
+      update(this.#errorBox, errorLine(error));
     }
-    if (signal.aborted) return;
-    this.running = null;
-    this.show();
+    this.#show();
   }
 
-  async followUntilStopped(search, options) {
+  /**
+   * @param {Search} search
+   * @param {ReadOptions} options
+   */
+  async #followUntilStopped(search, options) {
     while (!options.signal.aborted) {
       const startedAt = performance.now();
       try {
         if (!document.hidden) await search.readArrivals(FOLLOW_LIMIT, options);
-        replace(this.errorBox);
+        update(this.#errorBox);
       } catch (error) {
         // Repeating a rejected request cannot help.
-        if (options.signal.aborted || (error.status >= 400 && error.status < 500)) throw error;
-        this.showError(error);
+        const isRejected = error instanceof ApiError && error.status >= 400 && error.status < 500;
+        if (options.signal.aborted || isRejected) throw error;
+        update(this.#errorBox, errorLine(error));
       }
-      this.show();
+      this.#show();
       const pause = Math.max(FOLLOW_MS, (performance.now() - startedAt) * BACKOFF_FACTOR);
       await new Promise((resolve) => setTimeout(resolve, pause));
     }
   }
 
-  showError({ message }) {
-    if (this.errorBox.textContent !== message) replace(this.errorBox, h("p", { class: "error" }, message));
-  }
-
-  show() {
-    const { search } = this;
-    const isRunning = Boolean(this.running);
+  #show() {
+    const search = this.#search;
+    if (!search) return;
+    const isRunning = this.#state === "running";
+    const isInterrupted = this.#state === "interrupted";
+    const isFollowing = isRunning && Boolean(this.#parameters.follow) && !search.hasMore;
     const focused = document.activeElement;
-    const isFollowing = isRunning && this.follow.checked && !search.hasMore;
-    this.bar.hidden = !isRunning || isFollowing;
+    this.#status.hidden = false;
+    this.#bar.hidden = !isRunning || isFollowing;
     setAttribute(
-      this.bar,
+      this.#bar,
       "value",
-      search?.progress?.total ? search.progress.done / search.progress.total : null,
+      search.progress?.total ? search.progress.done / search.progress.total : null,
     );
-    this.stopButton.hidden = !isRunning;
-    this.moreButton.hidden = !search || isRunning || !(search.hasMore || this.isInterrupted);
-    if (!search) {
-      setText(this.note, "Enter a key to see what became of its messages, or show those of all keys.");
-      replace(this.result);
-      return;
-    }
-    setText(this.moreButton, this.isInterrupted ? "Continue" : search.moreText);
-    setText(this.note, `${this.activity(isFollowing)} ${search.describe()}`.trim());
-    if ([this.stopButton, this.moreButton].includes(focused) && focused.hidden) {
-      const buttons = [this.stopButton, this.moreButton, this.inputs.key];
-      buttons.find((element) => !element.hidden).focus({ preventScroll: true });
-    }
-    // Rendering the same messages again would close their details.
-    if (this.rendered?.shown === search.shown && this.rendered.hasMore === search.hasMore) return;
-    this.rendered = { shown: search.shown, hasMore: search.hasMore };
-    replace(this.result, search.render());
-  }
-
-  activity(isFollowing) {
-    if (isFollowing) return "Following.";
-    if (this.running) return "Searching…";
-    return this.isInterrupted ? "Stopped." : "";
+    this.#stopButton.hidden = !isRunning;
+    this.#newButton.hidden = isRunning || !this.#isOutdated;
+    this.#moreButton.hidden = isRunning || !(search.hasMore || isInterrupted);
+    setText(this.#moreButton, isInterrupted ? "Continue" : search.moreText);
+    const activity = isFollowing ? `Following the newest ${FOLLOW_LIMIT}. ` : isRunning && "Searching… ";
+    update(this.#note, activity, isInterrupted && "Stopped. ", search.describe(), search.range.describe());
+    const buttons = [this.#stopButton, this.#moreButton, this.#newButton];
+    if (buttons.some((element) => element === focused && element.hidden))
+      buttons.find((element) => !element.hidden)?.focus({ preventScroll: true });
+    // Rendering large payloads is slow.
+    if (this.#rendered?.shown === search.shown && this.#rendered.hasMore === search.hasMore) return;
+    this.#rendered = { shown: search.shown, hasMore: search.hasMore };
+    update(this.#result, search.render());
   }
 }

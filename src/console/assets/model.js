@@ -1,6 +1,12 @@
 // View models and labels. Shard states and problems come from the API and are not derived here.
 
-import { count, millis, plural } from "./format.js";
+import { count, indexesOf, plural } from "./format.js";
+import { millis } from "./times.js";
+
+/** @import { GroupState } from "./group-state.js" */
+/** @typedef {ReturnType<typeof groupModel>} GroupModel */
+/** @typedef {GroupModel["shards"][number]} Shard */
+/** @typedef {ReturnType<typeof memberModel>} Member */
 
 export const STATES = {
   OWNED: "owned",
@@ -11,12 +17,18 @@ export const STATES = {
   PAUSED: "paused",
 };
 
-/** Turns a kind such as NO_CONSUMER into "no consumer". */
+/**
+ * Turns a kind such as NO_CONSUMER into "no consumer".
+ * @param {string} kind
+ */
 export function problemLabel(kind) {
   return kind.toLowerCase().replaceAll("_", " ");
 }
 
-/** Causes of member terminations and of holds. */
+/**
+ * Causes of member terminations and of holds.
+ * @type {Record<string, string>}
+ */
 export const CAUSES = {
   LEFT: "left the group",
   LEASE_EXPIRED: "lease expired",
@@ -29,32 +41,57 @@ export const CAUSES = {
   LOST_WRITES: "reported shards after metadata loss",
 };
 
-/** The API calls a completed migration DEPRECATED, which refers to the old shard count. */
+/**
+ * The API calls a completed migration DEPRECATED, which refers to the old shard count.
+ * @param {string} state
+ */
 export function migrationState(state) {
   return state === "DEPRECATED" ? "COMPLETED" : state;
 }
 
+/** @param {Api.MigrationResponse} migration */
 export function migrationTitle({ kind, fromShardCount, toShardCount }) {
   const target = plural(toShardCount, "shard");
   return kind === "REPAIR" ? `repair to ${target}` : `${count(fromShardCount)} → ${target}`;
 }
 
-/** Formats a backlog's lag, marking a lower bound with "≥". */
+/**
+ * Formats a backlog's lag, marking a lower bound with "≥".
+ * @param {Maybe<Pick<Api.Backlog, "lag" | "lagIsAtLeast">>} backlog
+ */
 export function lagText(backlog) {
   return `${backlog?.lagIsAtLeast ? "≥ " : ""}${count(backlog?.lag)}`;
 }
 
-/** Compares two stream entry IDs, for sorting. */
+/**
+ * Names a message. IDs are unique only within a shard.
+ * @param {Api.MessageRef} message
+ */
+export function placeOf({ shardIndex, id }) {
+  return `${id} in shard ${shardIndex}`;
+}
+
+/**
+ * Compares two stream entry IDs, for sorting.
+ * @param {string} one
+ * @param {string} other
+ */
 export function compareIds(one, other) {
   return Number(idAsNumber(one) - idAsNumber(other));
 }
 
-/** Returns the time part of an entry ID, in milliseconds since the Unix epoch. */
+/**
+ * Returns the time part of an entry ID, in milliseconds since the Unix epoch.
+ * @param {string} id
+ */
 export function idMillis(id) {
   return Number(id.split("-")[0]);
 }
 
-/** Joins the two 64-bit parts of an entry ID. */
+/**
+ * Joins the two 64-bit parts of an entry ID.
+ * @param {string} id
+ */
 function idAsNumber(id) {
   return id.split("-").reduce((number, part) => (number << 64n) + BigInt(part), 0n);
 }
@@ -64,10 +101,10 @@ export const COLOURS = 12;
 
 /** Assigns each member a letter and a colour that stay fixed while the page is open. */
 export class MemberTags {
-  constructor() {
-    this.tags = new Map();
-  }
+  /** @type {Map<string, {text: string, colour: number}>} */
+  tags = new Map();
 
+  /** @param {string} memberId */
   of(memberId) {
     let tag = this.tags.get(memberId);
     if (!tag) {
@@ -79,33 +116,36 @@ export class MemberTags {
   }
 }
 
-/** Converts 0, 1, … to A, B, … Z, AA, AB, … */
+/**
+ * Converts 0, 1, … to A, B, … Z, AA, AB, …
+ * @param {number} number
+ * @returns {string}
+ */
 function letters(number) {
   const rest = number % 26;
   return (number >= 26 ? letters(Math.floor(number / 26) - 1) : "") + String.fromCharCode(65 + rest);
 }
 
-const index = (shard) => shard.shardIndex;
-
-export function groupModel(assignments, members, flow, ordering) {
-  const replaying = new Set(ordering?.replaying.map(index));
+/** @param {GroupState} state */
+export function groupModel({ assignments, members, flow, ordering }) {
+  const replaying = new Set(indexesOf(ordering?.replaying ?? []));
   const samples = new Map(flow.shards?.map((row) => [row.shardIndex, row]));
   // The problems are sorted, so each shard keeps its most serious one.
   const problems = new Map(
     assignments.problems
       .toReversed()
-      .flatMap((problem) => problem.shards.map((shard) => [index(shard), problem])),
+      .flatMap((problem) => problem.shards.map((shard) => [shard.shardIndex, problem])),
   );
   // Deadlines are not enforced while writes are blocked, so no timers are shown.
   const isBlocked = Boolean(assignments.blocked);
   const withoutDeadlines = isBlocked
-    ? { isBlocked, unconfirmedSince: null, drainingSince: null, leaseEndsAt: null }
+    ? { unconfirmedSince: null, drainingSince: null, leaseEndsAt: null }
     : {};
   const byId = new Map(
     members.members.map((row) => [row.memberId, { ...memberModel(row, assignments), ...withoutDeadlines }]),
   );
-  const shards = assignments.shards.map((row) => {
-    const holder = byId.get(row.holderMemberId);
+  const shards = (assignments.shards ?? []).map((row) => {
+    const holder = byId.get(row.holderMemberId ?? "");
     return {
       index: row.shardIndex,
       state: row.state,
@@ -125,20 +165,24 @@ export function groupModel(assignments, members, flow, ordering) {
       isRemoved: row.shardIndex >= assignments.shardCount,
     };
   });
-  const counts = Object.fromEntries(Object.keys(STATES).map((state) => [state, 0]));
-  for (const shard of shards) counts[shard.state] += 1;
-  return { shards, counts, isBlocked, members: [...byId.values()] };
+  return { shards, isBlocked, members: [...byId.values()] };
 }
 
+/** @param {Api.MemberRow} row */
 function drainingSince(row) {
   const deadline = millis(row.rebalanceDeadlineAt);
   return deadline === null ? null : deadline - row.rebalanceTimeoutMs;
 }
 
+/**
+ * @param {Api.MemberRow} row
+ * @param {Api.Assignments} assignments
+ */
 function memberModel(row, assignments) {
   const draining = assignments.revokeProgress.filter((item) => item.memberId === row.memberId);
   return {
     id: row.memberId,
+    isBlocked: Boolean(assignments.blocked),
     name: row.memberName,
     state: row.state,
     live: ["STARTING", "ACTIVE", "LEAVING"].includes(row.state),
@@ -147,15 +191,15 @@ function memberModel(row, assignments) {
     epoch: row.memberEpoch,
     confirmedEpoch: row.confirmedMemberEpoch,
     version: row.metadataVersion,
-    reads: row.currentShards.map(index),
-    target: row.targetShards.map(index),
-    unconfirmed: row.unconfirmedShards.map(index),
+    reads: indexesOf(row.currentShards),
+    target: indexesOf(row.targetShards),
+    unconfirmed: indexesOf(row.unconfirmedShards),
     unconfirmedSince: millis(row.unconfirmedSince),
-    draining: draining.map(index),
+    draining: indexesOf(draining),
     // The sum is unknown if any shard's count is.
     inFlight: draining.some((item) => item.inFlight === null)
       ? null
-      : draining.reduce((sum, item) => sum + item.inFlight, 0),
+      : draining.reduce((sum, item) => sum + (item.inFlight ?? 0), 0),
     drainingSince: drainingSince(row),
     fencedAt: millis(draining[0]?.deadline),
     freeAt: millis(draining[0]?.until),

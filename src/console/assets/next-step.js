@@ -4,8 +4,18 @@ import { h, button } from "./dom.js";
 import { canReadMessages, canWrite } from "./login.js";
 import { groupUrl } from "./urls.js";
 
+/** @typedef {{text: string, url: (group: GroupName) => string}} Link */
+/**
+ * @typedef {object} StepContext
+ * @property {GroupName} group
+ * @property {Api.SessionResponse} session
+ * @property {(action: Api.Action) => void} [onChange] Opens a dialog. Without it, every step has a link.
+ */
+
+/** @type {Link} */
 const SHARDS = { text: "Show the shards", url: (group) => groupUrl(group, "shards") };
 const MEMBERS = { ...SHARDS, text: "Show the members" };
+/** @type {Link} */
 const RESIZE = { text: "Show the resize", url: (group) => groupUrl(group, "coordination") };
 const STREAMS = { text: "Show the streams", url: () => "#/streams" };
 const HEALTH = { text: "Show the health of Redis", url: () => "#/" };
@@ -13,6 +23,8 @@ const HEALTH = { text: "Show the health of Redis", url: () => "#/" };
 /**
  * The control for each type of action. A user who may write gets the button `change`, if there is one.
  * Other users get the `link`.
+ * @type {Record<Api.Action["type"], {link: Link, change?: string, command?: string, needsMessages?:
+ *   boolean}>}
  */
 const CONTROLS = {
   SHOW_KEYS: {
@@ -39,20 +51,24 @@ const CONTROLS = {
 };
 
 /**
- * Renders `step`, which may be missing. `onChange(action)` opens a dialog, and without it every step has a
- * link. `id` keeps the focus on the control when the page is redrawn.
+ * @param {Maybe<Api.NextStep>} step
+ * @param {StepContext} context
  */
 export function nextStep(step, context) {
   if (!step) return null;
   return h("p", { class: "next-step" }, h("span", {}, `${step.text}.`), control(step.action, context));
 }
 
-function control(action, { group, session, onChange, id }) {
+/**
+ * @param {Api.Action} action
+ * @param {StepContext} context
+ */
+function control(action, { group, session, onChange }) {
   const { change, link, command, needsMessages } = CONTROLS[action.type] ?? CONTROLS.SHOW_LAG;
-  const properties = { "data-key": `step-${id}-${action.type}` };
-  const anchor = ({ text, url }) => h("a", { href: url(group), ...properties }, text);
+  const anchor = (/** @type {Link} */ { text, url }) => h("a", { href: url(group) }, text);
   if (change && !canWrite(session)) return [anchor(link), h("small", {}, "Changes need the WRITE role.")];
-  if (change && onChange) return button(change, () => onChange(action), { class: "small", ...properties });
+  if (change && onChange)
+    return button(change, () => onChange(action), { class: "small", "data-key": action.type });
   if (needsMessages && !canReadMessages(session))
     return [anchor(SHARDS), h("small", {}, "Keys need the MESSAGES role.")];
   return [anchor(link), command ? h("small", {}, "For a full check, run ", h("code", {}, command)) : null];

@@ -1,113 +1,193 @@
 // Pages through the messages of one or all shards, merged by ID.
 
-import { h } from "./dom.js";
-import { get, monitoringPath } from "./api.js";
+import { placeholder } from "./dom.js";
+import { ApiError, get, monitoringPath } from "./api.js";
 import { count, plural } from "./format.js";
 import { compareIds } from "./model.js";
 import { messageTable } from "./payloads.js";
 import { queryOf } from "./urls.js";
 
-/** Explains an empty result. `page` is the last response if a single shard was searched. */
-function describeEmpty(page) {
-  if (!page || page.keyType === "stream") return "No messages.";
-  if (!page.exists) return `The key ${page.streamKey} does not exist.`;
-  return `The key holds a ${page.keyType}, not a stream.`;
-}
+/** @import { Bounds, ReadOptions, SearchRange } from "./search-range.js" */
+/** @import { ShardMessage } from "./payloads.js" */
 
 export class ShardSearch {
-  /** An empty `shard` selects all. As in `XRANGE`, a `(` before `from` or `to` excludes the ID. */
-  constructor(group, { shard, order, from, to }) {
-    Object.assign(this, { group, shard, order });
-    this.range = { from, to };
-    /** The unread part of each shard that has been read. */
-    this.ranges = new Map();
-    this.shown = [];
-    this.hasMore = true;
-    this.moreText = "Next page";
-    this.progress = null;
+  /**
+   * The unread part of each shard that has been read.
+   * @type {Map<number, Bounds>}
+   */
+  #unread = new Map();
+  /**
+   * The latest response, if a single shard is searched.
+   * @type {Api.MessagesResponse | null}
+   */
+  #page = null;
+  /**
+   * Identifies the newest message in the range when the search began.
+   * @type {string | null}
+   */
+  #newest = null;
+  /** @type {ShardMessage[]} */
+  shown = [];
+  hasMore = true;
+  moreText = "Next page";
+  /** @type {{done: number, total: number} | null} */
+  progress = null;
+
+  /**
+   * @param {GroupName} group
+   * @param {{shard: number | null, order: Api.SortOrder, range: SearchRange}} query A null `shard` selects
+   *   all.
+   */
+  constructor(group, { shard, order, range }) {
+    this.group = group;
+    this.shard = shard;
+    this.order = order;
+    this.range = range;
   }
 
-  /** Replaces `shown` with the next page. A failure skips no messages. */
+  /**
+   * Replaces `shown` with the next page. A failure skips no messages.
+   * @param {number} limit
+   * @param {ReadOptions} options
+   */
   async readMore(limit, { signal, onProgress }) {
-    const shards = this.shard ? [{ shardIndex: this.shard }] : await this.shardsWithMessages(signal);
-    const found = [];
-    for (const [done, { shardIndex }] of shards.entries()) {
+    this.#newest ??= await this.#readNewest(signal);
+    const shards = await this.#shardsWithMessages(signal);
+    /** @type {ShardMessage[]} */
+    let found = [];
+    for (const [done, { shardIndex, id }] of shards.entries()) {
+      // One message more than a page tells whether another page follows.
+      const beyondPage = found[limit];
+      if (this.order === "desc" && beyondPage && compareIds(id, beyondPage.id) < 0) break;
       this.progress = { done, total: shards.length };
       onProgress();
-      // One message more than a page tells whether another page follows.
-      found.push(...(await this.read(shardIndex, this.rangeOf(shardIndex), limit + 1, signal)));
+      const messages = await this.#read(shardIndex, this.#unreadOf(shardIndex), limit + 1, signal);
+      found = this.#sorted([...found, ...messages]).slice(0, limit + 1);
     }
     this.progress = null;
     this.hasMore = found.length > limit;
-    this.shown = this.sorted(found).slice(0, limit);
-    for (const { shard, id } of this.shown) {
-      this.ranges.set(shard, { ...this.rangeOf(shard), [this.startBound]: `(${id}` });
+    this.shown = found.slice(0, limit);
+    for (const { shardIndex, id } of this.shown) {
+      this.#unread.set(shardIndex, { ...this.#unreadOf(shardIndex), [this.#startBound]: `(${id}` });
     }
   }
 
-  /** Adds the messages that have arrived since the last call, and keeps the newest `limit`. */
+  /**
+   * Adds the messages that have arrived, and keeps the newest `limit`.
+   * @param {number} limit
+   * @param {ReadOptions} options
+   */
   async readArrivals(limit, { signal }) {
-    const ranges = new Map(this.ranges);
+    this.#newest ??= await this.#readNewest(signal);
+    const unread = new Map(this.#unread);
     const found = [];
-    for (const { shardIndex, lastId } of await this.shardsWithMessages(signal)) {
-      const range = this.rangeOf(shardIndex);
-      const afterLast = `(${lastId}`;
-      if (range.from === afterLast) continue;
-      found.push(...(await this.read(shardIndex, { ...range, to: lastId }, limit, signal)));
-      ranges.set(shardIndex, { from: afterLast });
+    for (const { shardIndex, id } of await this.#shardsWithMessages(signal)) {
+      const bounds = this.#unreadOf(shardIndex);
+      const afterLast = `(${id}`;
+      if (bounds.from === afterLast) continue;
+      found.push(...(await this.#read(shardIndex, { ...bounds, to: id }, limit, signal)));
+      unread.set(shardIndex, { from: afterLast });
     }
-    this.ranges = ranges;
+    this.#unread = unread;
     this.hasMore = false;
-    if (found.length) this.shown = this.sorted([...this.shown, ...found]).slice(0, limit);
+    if (found.length) this.shown = this.#sorted([...this.shown, ...found]).slice(0, limit);
+  }
+
+  /**
+   * Returns whether a new search would find other messages.
+   * @param {AbortSignal} signal
+   */
+  async isOutdated(signal) {
+    return (await this.#readNewest(signal)) !== this.#newest;
+  }
+
+  /**
+   * The first call also checks and resolves the range.
+   * @param {AbortSignal} signal
+   */
+  async #readNewest(signal) {
+    const query = queryOf({ limit: 1, ...this.range.bounds });
+    const endpoint =
+      this.shard === null
+        ? `${monitoringPath(this.group, "messages")}?${query}`
+        : `${monitoringPath(this.group, "shards", this.shard, "messages")}?order=desc&${query}`;
+    /** @type {Api.SearchResponse | Api.MessagesResponse} */
+    const page = await get(endpoint, { signal });
+    this.range.resolve(page);
+    if ("streamKey" in page) this.#page = page;
+    return page.messages[0]?.id ?? "";
   }
 
   /** The bound that moves as a shard is read. */
-  get startBound() {
+  get #startBound() {
     return this.order === "asc" ? "from" : "to";
   }
 
-  rangeOf(shard) {
-    return this.ranges.get(shard) ?? this.range;
+  /** @param {number} shardIndex */
+  #unreadOf(shardIndex) {
+    return this.#unread.get(shardIndex) ?? this.range.bounds;
   }
 
-  sorted(messages) {
+  /** @param {ShardMessage[]} messages */
+  #sorted(messages) {
     const direction = this.order === "asc" ? 1 : -1;
     return messages.toSorted((one, other) => compareIds(one.id, other.id) * direction);
   }
 
-  /** Returns up to `limit` messages of a shard from `range`, in the order of the search. */
-  async read(shard, range, limit, signal) {
-    const endpoint = monitoringPath(this.group, "shards", shard, "messages");
+  /**
+   * Returns up to `limit` messages of a shard, in the order of the search.
+   * @param {number} shardIndex
+   * @param {Bounds} bounds
+   * @param {number} limit
+   * @param {AbortSignal} signal
+   */
+  async #read(shardIndex, bounds, limit, signal) {
+    const endpoint = monitoringPath(this.group, "shards", shardIndex, "messages");
+    /** @type {ShardMessage[]} */
     const found = [];
-    for (let rest = range; rest && found.length < limit;) {
-      const query = queryOf({ limit, order: this.order, ...rest });
-      const page = await get(`${endpoint}?${query}`, { signal }).catch((error) => {
-        // The offsets also list shards whose metadata Redis has lost, but their messages are not shown.
-        if (error.code !== "NOT_FOUND" || this.shard) throw error;
-      });
-      if (!page) break;
-      const streamKey = this.shard ? null : page.streamKey;
-      found.push(...page.messages.map((message) => ({ ...message, shard, streamKey })));
-      if (this.shard) this.page = page;
-      rest = page.next && { ...rest, [this.startBound]: page.next };
+    try {
+      for (let rest = bounds; found.length < limit;) {
+        /** @type {Api.MessagesResponse} */
+        const page = await get(`${endpoint}?${queryOf({ limit, order: this.order, ...rest })}`, { signal });
+        const streamKey = this.shard === null ? page.streamKey : undefined;
+        found.push(...page.messages.map((message) => ({ ...message, shardIndex, streamKey })));
+        if (!page.next) break;
+        rest = { ...rest, [this.#startBound]: page.next };
+      }
+    } catch (error) {
+      // The offsets also list shards whose metadata Redis has lost, but their messages are not shown.
+      if (!(error instanceof ApiError && error.code === "NOT_FOUND")) throw error;
     }
     return found;
   }
 
-  /** Returns the selected shards that have messages. The offsets list added and removed shards too. */
-  async shardsWithMessages(signal) {
+  /**
+   * Returns the last message of each selected shard, newest first. That includes added and removed shards.
+   * @param {AbortSignal} signal
+   */
+  async #shardsWithMessages(signal) {
+    /** @type {Api.OffsetsResponse} */
     const { shards } = await get(monitoringPath(this.group, "offsets"), { signal });
-    const isSelected = (shard) => !this.shard || shard.shardIndex === Number(this.shard);
-    return shards.filter((shard) => shard.lastId && isSelected(shard));
+    return shards
+      .filter(({ shardIndex }) => this.shard === null || shardIndex === this.shard)
+      .flatMap(({ shardIndex, lastId }) => (lastId ? [{ shardIndex, id: lastId }] : []))
+      .sort((one, other) => compareIds(other.id, one.id));
   }
 
   describe() {
     if (this.progress) return `Read ${count(this.progress.done)} of ${plural(this.progress.total, "shard")}.`;
-    return this.page ? `Redis key ${this.page.streamKey}` : "";
+    return this.#page ? `Redis key ${this.#page.streamKey}.` : "";
   }
 
   render() {
     if (this.shown.length) return messageTable(this.group, "Messages", this.shown);
-    return this.hasMore ? null : h("p", { class: "placeholder" }, describeEmpty(this.page));
+    return this.hasMore ? null : placeholder(this.#describeEmpty());
+  }
+
+  #describeEmpty() {
+    const page = this.#page;
+    if (page && !page.exists) return `The key ${page.streamKey} does not exist.`;
+    if (page && page.keyType !== "stream") return `The key holds a ${page.keyType}, not a stream.`;
+    return `No messages are stored${page ? " in this shard" : ""}${this.range.isLimited ? " for this range" : ""}.`;
   }
 }

@@ -2,10 +2,22 @@
 
 import { h, setAttribute } from "./dom.js";
 
+/**
+ * @typedef {object} View The part of a tab that reads its own data, while the tab is shown.
+ * @property {(parameters: UrlParameters) => void} open
+ * @property {() => void} refresh
+ * @property {() => void} close
+ */
+/** @typedef {{id: string, title: string, content: Content, view?: View}} Tab */
+
 export class Tabs {
+  /** @type {(Tab & {link: HTMLAnchorElement, body: HTMLElement}) | undefined} */
+  current;
+
   /**
-   * Each of `tabs` is `{id, title, content, open?, close?}`, and the first is the default. `open` gets
-   * the parameters in the URL whenever the tab is shown, and `close` is called when it is left.
+   * @param {string} label
+   * @param {string} baseUrl
+   * @param {Tab[]} tabs The first is the default.
    */
   constructor(label, baseUrl, tabs) {
     this.tabs = tabs.map((tab) => ({
@@ -25,21 +37,29 @@ export class Tabs {
     );
   }
 
+  /**
+   * @param {string} id
+   * @param {UrlParameters} parameters
+   */
   show(id, parameters) {
-    const hadFocus = this.current?.body.contains(document.activeElement);
     const previous = this.current;
+    const hadFocus = previous?.body.contains(document.activeElement);
     this.current = this.tabs.find((tab) => tab.id === id) ?? this.tabs[0];
     for (const tab of this.tabs) {
       tab.body.hidden = tab !== this.current;
       setAttribute(tab.link, "aria-current", tab === this.current ? "page" : null);
     }
-    // Returning to a tab brings back its search.
-    this.current.link.href = location.hash;
+    this.rememberUrl();
     if (previous && previous !== this.current) {
-      previous.close?.();
-      if (hadFocus) this.current.link.focus();
-      this.current.link.scrollIntoView({ block: "nearest" });
+      previous.view?.close();
+      if (hadFocus) this.current?.link.focus();
+      this.current?.link.scrollIntoView({ block: "nearest" });
     }
-    this.current.open?.(parameters);
+    this.current?.view?.open(parameters);
+  }
+
+  /** Returning to the current tab brings back its search. */
+  rememberUrl() {
+    if (this.current) this.current.link.href = location.hash;
   }
 }

@@ -2,34 +2,62 @@
 
 import { path } from "./api.js";
 
-/** Returns the URL of one of a group's tabs, or of its overview. Empty parameters are left out. */
+/** @typedef {Record<string, Maybe<string | number>>} Query */
+
+/**
+ * Returns the URL of one of a group's tabs, or of its overview. Empty parameters are left out.
+ * @param {GroupName} group
+ * @param {string} tab
+ * @param {Query} parameters
+ */
 export function groupUrl({ stream, name }, tab = "", parameters = {}) {
   const query = queryOf(parameters);
   return `#/group/${path(stream, name)}${tab ? `/${tab}` : ""}${query ? `?${query}` : ""}`;
 }
 
-/** Returns the URL of a key's page. */
+/**
+ * Returns the URL of a key's page.
+ * @param {GroupName} group
+ * @param {Api.FieldText} key
+ */
 export function keyUrl(group, key) {
   return groupUrl(group, "key", keyParameters(key));
 }
 
-/** Returns the parameters that name a key, which is a string or `{base64}`. The API takes them too. */
+/**
+ * Returns the parameters that name a key, which is a string or `{base64}`. The API takes them too.
+ * @param {Api.FieldText} [key]
+ * @returns {UrlParameters}
+ */
 export function keyParameters(key) {
-  return key?.base64 ? { keyBase64: key.base64 } : { key };
+  return typeof key === "object" ? { keyBase64: key.base64 } : { key };
 }
 
-/** Returns the key that `parameters` name, or an empty string. */
+/**
+ * Returns the key that `parameters` name, or an empty string.
+ * @param {UrlParameters} parameters
+ * @returns {Api.FieldText}
+ */
 export function keyOf({ key = "", keyBase64 }) {
   return keyBase64 ? { base64: keyBase64 } : key;
 }
 
-/** Encodes the parameters that are neither empty nor missing. */
+/**
+ * Encodes the parameters that are neither empty nor missing.
+ * @param {Query} parameters
+ */
 export function queryOf(parameters) {
-  const isSet = ([, value]) => value !== "" && value !== null && value !== undefined;
-  return String(new URLSearchParams(Object.entries(parameters).filter(isSet)));
+  const query = new URLSearchParams();
+  for (const [name, value] of Object.entries(parameters)) {
+    if (value || value === 0) query.set(name, String(value));
+  }
+  return String(query);
 }
 
-/** Goes to `url`. If it is the current one, its page or tab opens again. */
+/**
+ * Goes to `url`. If it is the current one, its page or tab opens again.
+ * @param {string} url
+ */
 export function visit(url) {
   if (location.hash === url) dispatchEvent(new HashChangeEvent("hashchange"));
   else location.hash = url;
@@ -37,7 +65,7 @@ export function visit(url) {
 
 /** Splits the page's URL into decoded segments and parameters. */
 export function currentRoute() {
-  const [, route, query] = /^#?\/?([^?]*)\??(.*)$/s.exec(location.hash);
+  const [, route = "", query] = /^#?\/?([^?]*)\??(.*)$/s.exec(location.hash) ?? [];
   const parameters = Object.fromEntries(new URLSearchParams(query));
   try {
     return { segments: route.split("/").map(decodeURIComponent), parameters };

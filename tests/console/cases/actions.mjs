@@ -19,7 +19,7 @@ export default async function ({ page, url, until }) {
   await until("the requester is required", async () => (await dialog.locator(".error").innerText()).includes("Requested by"));
   await dialog.getByLabel("Requested by").fill("ops");
   await dialog.getByLabel("Reason").fill("more load");
-  assert.equal(await dialog.locator("button.danger").isVisible(), false, "the plan must be previewed first");
+  assert.equal(await dialog.getByRole("button", { name: "Resize" }).isVisible(), false, "the plan must be previewed first");
   await dialog.getByLabel("Reason").press("Enter");
   const plan = dialog.locator(".plan");
   await until("the plan is shown", async () => {
@@ -30,19 +30,21 @@ export default async function ({ page, url, until }) {
   assert.equal(await count(), 4, "a plan changes nothing");
   // Changing the input invalidates the plan.
   await dialog.getByLabel("New shard count").fill("8");
-  assert.equal(await dialog.locator("button.danger").isVisible(), false);
+  assert.equal(await dialog.getByRole("button", { name: "Resize" }).isVisible(), false);
   await dialog.getByLabel("New shard count").fill("6");
   await press("Show plan");
-  await press("Change to 6 shards");
+  await press("Resize");
   await dialog.waitFor({ state: "detached" });
   await until("six are shown", async () => (await page.locator(".cells .cell").count()) === 6);
   assert.equal(await count(), 6);
 
   await openTab(page, "Coordination");
   await page.getByRole("button", { name: "Roll back" }).click();
-  assert.match(await dialog.innerText(), /Producers go back to 4 shards.*the added shards are drained/);
   assert.equal(await dialog.getByLabel("Requested by").inputValue(), "ops", "the name is remembered");
   await dialog.getByLabel("Reason").fill("no longer needed");
+  await dialog.getByLabel("Reason").press("Enter");
+  await plan.getByText(/Producers go back to 4 shards.*the added shards are drained/).waitFor();
+  assert.equal(await count(), 6, "Enter only shows the plan");
   await press("Roll back");
   await dialog.waitFor({ state: "detached" });
   await until("the rollback is shown", async () => (await page.locator(".migrations").innerText()).includes("no longer needed"));
@@ -63,14 +65,15 @@ export default async function ({ page, url, until }) {
   await page.goForward();
   await page.getByRole("button", { name: "Evict worker-b" }).click();
   assert.equal(await dialog.getByRole("heading").innerText(), "Evict a member of warehouse of clicks");
-  await until("the effect is described", async () => (await dialog.innerText()).includes("under a shard hold until its lease expires"));
-  // Enter submits the form, including validation.
   await dialog.getByLabel("Reason").press("Enter");
+  await until("the effect is described", async () => (await dialog.innerText()).includes("under a shard hold until its lease expires"));
+  await press("Evict");
   await dialog.waitFor({ state: "detached" });
   await openTab(page, "Coordination");
   await until("the eviction is in the history", async () => (await page.locator(".timeline").innerText()).includes("evicted by an operator"));
   await openTab(page, "Shards");
   await page.getByRole("button", { name: "Evict worker-a" }).click();
+  await press("Show plan");
   await until("the dialog warns about the last member", async () => (await dialog.innerText()).includes("then unowned until a consumer joins"));
   await press("Cancel");
 
@@ -79,11 +82,12 @@ export default async function ({ page, url, until }) {
   await page.getByRole("button", { name: "Delete group" }).click();
   await dialog.getByLabel("Type the group name").fill("warehouse");
   await dialog.getByLabel("Reason").fill("is not used");
-  await press("Delete group");
+  await press("Show plan");
   await until("the error is shown", async () => (await dialog.locator(".dialog-message").innerText()).includes("GROUP_HAS_ACTIVE_MEMBERS"));
   assert.match(await dialog.locator(".error").innerText(), /has 1 live member; stop its consumers first/);
   await again.stop();
   await dialog.getByLabel("Force deletion").check();
+  await press("Show plan");
   await press("Delete group");
   await page.waitForURL(/#\/$/);
   await until("the group is no longer listed", async () => (await page.locator(".groups").innerText()).includes("billing") && !(await page.locator(".groups").innerText()).includes("warehouse"));

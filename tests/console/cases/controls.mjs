@@ -42,7 +42,7 @@ export default async function ({ page, url, until, ask }) {
 
   await fill("Seek", { Position: "latest" });
   assert.equal(await dialog.locator("button.danger").isVisible(), false, "the effect must be previewed first");
-  await dialog.getByRole("button", { name: "Show effect" }).click();
+  await dialog.getByRole("button", { name: "Show plan" }).click();
   await shows("dialog .plan", /Skips 1 message and replays 0/);
   await confirm("Seek");
   await openTab(page, "Coordination");

@@ -11,7 +11,7 @@ export default async function ({ page, url, until }) {
   await page.goto(`${url}/console#/group/orders/billing`);
 
   const dialog = page.locator("dialog");
-  const press = () => dialog.getByRole("button", { name: "Delete group" }).click();
+  const press = () => dialog.getByRole("button", { name: "Show plan" }).click();
   const error = dialog.locator(".error");
   await page.getByRole("button", { name: "Delete group" }).click();
   await dialog.getByLabel("Type the group name").fill("billing");
@@ -21,9 +21,12 @@ export default async function ({ page, url, until }) {
   await until("the conflict and hint are shown", async () => /has 1 live member.*force/.test(await error.innerText()));
   assert.doesNotMatch(await dialog.innerText(), HTTP_JARGON);
 
+  await dialog.getByLabel("Force deletion").check();
+  await press();
+  await dialog.locator(".plan").waitFor();
   // Simulate a proxy whose upstream is down.
   await page.route("**/coord/v1/streams/**", (route) => route.fulfill({ status: 502, contentType: "text/html", body: "<h1>Bad Gateway</h1>" }));
-  await press();
+  await dialog.getByRole("button", { name: "Delete group" }).click();
   await until("the proxy error is shown", async () => (await error.innerText()).includes("a proxy responded instead of the coordinator"));
   assert.match(await error.innerText(), /may have been applied/);
   assert.doesNotMatch(await dialog.innerText(), HTTP_JARGON);

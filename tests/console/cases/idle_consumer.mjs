@@ -18,7 +18,7 @@ export default async function ({ page, url, ask, until }) {
   const reasonText = async (reason) => (await page.locator(`.problems li[data-problem="${reason}"]`).allInnerTexts()).join(" ").replace(/\s+/g, " ");
   await until("the duration and next step are shown", async () => /lazy.*for \d+ s.*not confirmed.*stop its process and evict it/i.test(await reasonText("REBALANCING")));
   await page.getByRole("button", { name: "Evict the member" }).click();
-  assert.match(await page.locator("dialog").innerText(), /lazy is fenced immediately/);
+  assert.match(await page.locator("dialog").innerText(), /Evict a member.*lazy/s);
   await page.keyboard.press("Escape");
   await openTab(page, "Shards");
   const row = (await page.locator(".members tr", { hasText: "lazy" }).innerText()).replace(/\s+/g, " ");

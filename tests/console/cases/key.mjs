@@ -38,9 +38,9 @@ export default async function ({ page, url, ask, until }) {
   const refuse = (route) => route.fulfill({ status: 503, json: { message: "Redis is away" } });
   await page.route("**/retry", refuse, { times: 1 });
   await retry.click();
-  await shows(".pending-keys .outcome .error", /Redis is away/);
+  await shows(".outcome .error", /Redis is away/);
   await retry.click();
-  await shows(".pending-keys .outcome", /^1 message will be retried/);
+  await shows(".outcome", /^1 message will be retried/);
   await links.click();
   await shows(".key-status", /State\s+ok/i);
   const firstMessage = /messages\?id=1-0$/;
@@ -53,9 +53,10 @@ export default async function ({ page, url, ask, until }) {
   await shows(".key-messages", /1-0[^]*total 5/);
 
   await retry.click();
-  await shows(".panel:has(.key-status) .outcome", /^1 message will be retried/);
+  await shows(".outcome", /^1 message will be retried/);
   await confirm("Redrive selected", /^1 dead letter would be redriven/, "Redrive");
   await confirm("Discard backlog", /1 message would be discarded/);
+  await shows(".outcome", /The number of messages is not known yet/);
   await shows(".key-status", /backlog is being skipped/);
 
   await page.getByRole("button", { name: "Skip backlog", exact: true }).click();
@@ -76,5 +77,16 @@ export default async function ({ page, url, ask, until }) {
   await shows(".key-messages", /pending\s+failing, \d attempt/i);
   await ask(`XACK orders:0 billing ${failing.id}`);
   await shows(".key-status", /State\s+ok/i);
-  await shows(".key-messages", /acknowledged/i);
+  await shows(".key-messages", /acknowledged\s+handled, discarded, purged/i);
+  assert.equal(await page.locator(".key-messages .badge.good").count(), 0);
+
+  // The handler of a third key hangs.
+  await ask("XADD orders:0 9999999999999-1 rsc-key d");
+  await ask("XREADGROUP GROUP billing worker STREAMS orders:0 >");
+  await ask(`list ${JSON.stringify({ id: "9999999999999-1", state: "OVERDUE", key: "d", attempts: 1, waiting: 1 })}`);
+  await page.goto(`${url}/console#/group/orders/billing/key?key=d`);
+  await page.getByRole("button", { name: "Skip message" }).click();
+  await dialog.getByRole("button", { name: "Show plan" }).click();
+  await shows("dialog .plan", /^Message 9999999999999-1 would be dead-lettered/);
+  assert.equal(await dialog.getByRole("button", { name: "Skip message" }).getAttribute("class"), "main", "a skip is not red");
 }

@@ -24,6 +24,9 @@ export default async function ({ page, url, until, ask }) {
 
   await page.goto(`${url}/console#/group/orders/billing`);
   await shows(".order-wait", /wait for 1 shard[^]*1\s+A\s+worker-a\s+1\b/);
+  await openTab(page, "Coordination");
+  await shows(".migration-head", /finishing/i);
+  await openTab(page, "Overview");
   await change("Give up key order", /overtake those left in shard 1/, "Give up key order");
   await shows(".order-wait", /^$/);
   await openTab(page, "Coordination");

@@ -27,7 +27,7 @@ export default async function ({ page, url, ask, until }) {
   await until("the map marks the shard", async () => /stalled\s+hot: 14,090/.test(await page.locator('#shard-1[data-flow="hot"]').innerText()));
   assert.equal(await page.locator("#shard-0[data-flow]").count(), 0);
 
-  const order = () => page.locator(".shard-lag tbody tr").evaluateAll((rows) => rows.map((row) => row.dataset.row).join());
+  const order = () => page.locator(".shard-lag tbody tr").evaluateAll((rows) => rows.map((row) => row.dataset.key).join());
   assert.equal(await order(), "1,2,0");
   for (const [column, direction, expected] of [["Lag", "ascending", "0,2,1"], ["Shard", "ascending", "0,1,2"], ["Shard", "descending", "2,1,0"]]) {
     await page.locator(`[data-key="sort-${column}"]`).click();
@@ -48,7 +48,10 @@ export default async function ({ page, url, ask, until }) {
   // The page reads the lag separately, so it can still be the lower bound from before the repair.
   await until("the lag is exact again", async () => /Lag\s+14,093/.test(await page.locator(".group-head").innerText()));
   await page.getByRole("button", { name: "Delete group" }).click();
-  assert.match(await dialog.innerText(), /leaves 14,093 unprocessed messages/);
+  await dialog.getByLabel("Type the group name").fill("billing");
+  await dialog.getByLabel("Force deletion").check();
+  await dialog.getByRole("button", { name: "Show plan" }).click();
+  await dialog.getByText("leaves 14,093 unprocessed messages").waitFor();
 
   await ask("ACL SETUSER default -xinfo");
   await page.goto(`${url}/console#/`);

@@ -64,6 +64,7 @@ export default async function ({ page, url, until }) {
   await dialog.getByLabel("Force deletion").check();
   await dialog.getByLabel("Requested by").fill("ops");
   await dialog.getByLabel("Reason").fill("its name");
+  await dialog.getByRole("button", { name: "Show plan" }).click();
   await dialog.getByRole("button", { name: "Delete group" }).click();
   await page.waitForURL(/#\/$/);
 }

@@ -95,11 +95,10 @@ export default async function ({ page, url, ask, browser, until }) {
   // Scale in with a backlog on the removed shards.
   await ask("lag");
   const dialog = await showResizePlan(page, url, until);
-  await dialog.getByRole("button", { name: /^Change to/ }).click();
+  await dialog.getByRole("button", { name: "Resize" }).click();
   await page.locator('.migration.active').waitFor();
   await until("the drain status is shown", async () => (await page.locator(".migration.active .message").count()) >= 1);
-  // The change may have warnings that its plan did not have.
-  await page.keyboard.press("Escape");
+  await page.getByRole("button", { name: "Dismiss" }).click();
   await page.waitForTimeout(8_000);
   await page.evaluate(() => document.activeElement.blur());
   await shot("migration");

@@ -27,7 +27,6 @@ export default async function ({ page, url, until, ask }) {
     await dialog.waitFor({ state: "detached" });
   };
 
-  await click("Show");
   await click("Next page");
   await shows("2-0,1-0");
   await page.locator("#messages-since").fill("21-0");

@@ -30,7 +30,6 @@ export default async function ({ page, url, until, ask }) {
   await ask(`XADD orders:0 1-0 json ${PAYLOAD} broken {"a": nested ${NESTED}`);
   await ask("XADD orders:billing:dlq 1-0 rsc-stream orders:0");
   await openTab(page, "Messages");
-  await click("Show");
   await page.locator(".json").waitFor();
   assert.deepEqual(await page.locator(".json").allTextContents(), [INDENTED]);
   await click("raw");
@@ -42,10 +41,13 @@ export default async function ({ page, url, until, ask }) {
 
   await page.getByRole("link", { name: "Streams" }).click();
   await shows(".streams tbody", /orders\s+1\s+[\d.]+ KiB\s+[^\t]+\/s/);
+  await shows(".stream-group", /^billing\s+\w/);
+  await shows(".memory", /MiB|KiB/);
   await click("Add group");
   await fill({ "Group name": "mail", "Start position": "5m" });
   await click("Create");
   await shows("h1", /mail/);
+  await shows(".outcome", /mail was added, and starts at \d{4}-\S+Z/);
 
   const audit = { requestedBy: "tester", reason: "test" };
   await call(url, "DELETE", "streams/orders/groups/billing", audit);

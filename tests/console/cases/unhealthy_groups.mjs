@@ -25,6 +25,7 @@ export default async function ({ page, url, ask, until }) {
   await dialog.getByLabel("Type the group name").fill("lost");
   await dialog.getByLabel("Requested by").fill("ops");
   await dialog.getByLabel("Reason").fill("metadata lost");
+  await dialog.getByRole("button", { name: "Show plan" }).click();
   await dialog.getByRole("button", { name: "Delete group" }).click();
   await page.waitForURL(/#\/$/);
   await until("nothing is missing any more", async () => (await page.locator(".missing").count()) === 0 && (await page.locator(".groups tbody tr").count()) === 2);

@@ -7,6 +7,7 @@ import { chromium } from "playwright-core";
 /** Timeout for each wait, generous for slow machines. */
 export const DEADLINE = 30_000;
 const MAX_POLL_INTERVAL = 200;
+const POLL_PAUSE = 7_000;
 
 const FLAGS = [
   "--headless", "--no-sandbox", "--disable-gpu", "--disable-quic", "--no-first-run", "--disable-background-networking",
@@ -25,10 +26,10 @@ export class Browser {
   }
 
   /** Closes all pages, and forgets their storage and errors. */
-  async reset() {
+  async reset({ timezoneId = "UTC" } = {}) {
     await this.context?.close();
     // Without a GPU, an animation keeps a core busy.
-    this.context = await this.chromium.newContext({ locale: "en-GB", timezoneId: "UTC", reducedMotion: "reduce" });
+    this.context = await this.chromium.newContext({ locale: "en-GB", timezoneId, reducedMotion: "reduce" });
     this.errors = [];
   }
 
@@ -88,4 +89,25 @@ export async function openTab(page, name) {
   const link = page.locator(".tabs").getByRole("link", { name });
   await link.click();
   await link.and(page.locator("[aria-current]")).waitFor();
+}
+
+/** Waits until the text of `selector` matches `pattern`. */
+export function shows(page, selector, pattern) {
+  return until(`${selector} shows ${pattern}`, async () => pattern.test(await page.locator(selector).innerText({ timeout: 1_000 })));
+}
+
+/** Takes over the page's clock. Returns a function like `until` that skips the pauses between polls. */
+export async function skipPauses(page) {
+  let running = 0;
+  page.on("request", () => (running += 1));
+  page.on("requestfinished", () => (running -= 1));
+  page.on("requestfailed", () => (running -= 1));
+  await page.clock.install();
+  return (description, condition) =>
+    until(description, async () => {
+      if (await condition()) return true;
+      // A request that seems slow would make the page poll less often.
+      if (!running) await page.clock.fastForward(POLL_PAUSE);
+      return false;
+    });
 }

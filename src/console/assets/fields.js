@@ -1,0 +1,102 @@
+// The fields of forms.
+
+import { h } from "./dom.js";
+
+/** @type {Record<string, number>} */
+const UNIT_MS = { ms: 1, s: 1_000, m: 60_000, min: 60_000, h: 3_600_000, d: 86_400_000 };
+const DURATION_PART = /(\d+(?:\.\d+)?) *(ms|min|s|m|h|d) */g;
+
+let lastId = 0;
+
+/**
+ * Converts a duration such as `5m` or `1h 30m` to milliseconds.
+ * @param {string} label
+ * @param {string} text
+ */
+function parseDuration(label, text) {
+  const [, number] = /(\d+(?:\.\d+)?) *M(?![a-z])/i.exec(text.replace(DURATION_PART, "")) ?? [];
+  if (number) {
+    const months = `${Number(number) * 30}d`;
+    throw new Error(
+      `${label}: ${number}M is ambiguous. Write ${number}m for minutes, or ${months} for months.`,
+    );
+  }
+  if (text.replace(DURATION_PART, ""))
+    throw new Error(`${label}: expected a number, or a duration such as 5m.`);
+  const parts = [...text.matchAll(DURATION_PART)];
+  return Math.round(parts.reduce((sum, [, size, unit = ""]) => sum + Number(size) * (UNIT_MS[unit] ?? 0), 0));
+}
+
+/**
+ * Gives an input its label and hint.
+ * @template {Field["input"]} Input
+ * @param {Content} label
+ * @param {Input} input
+ * @param {Content} [hint]
+ */
+export function field(label, input, hint) {
+  input.id = `field-${(lastId += 1)}`;
+  const element = h(
+    "div",
+    { class: "field" },
+    h("label", { for: input.id }, label),
+    input,
+    hint ? h("small", {}, hint) : null,
+  );
+  return { input, element };
+}
+
+/**
+ * @param {Content} label
+ * @param {string} value
+ * @param {Properties} properties
+ * @param {Content} [hint]
+ */
+export function textField(label, value, properties, hint) {
+  return field(label, h("input", { type: "text", value, autocomplete: "off", ...properties }), hint);
+}
+
+/**
+ * @param {string} label
+ * @param {Properties} properties
+ * @param {Content} hint
+ */
+export function countField(label, properties, hint) {
+  const input = h("input", { type: "number", min: 1, step: 1, inputmode: "numeric", ...properties });
+  return field(label, input, hint);
+}
+
+/**
+ * Creates a field for a duration such as `5m`, or a number of `unitMs`. `value` returns milliseconds.
+ * @param {string} label
+ * @param {Maybe<number>} ms
+ * @param {number} unitMs
+ * @param {string} hint
+ */
+export function durationField(label, ms, unitMs, hint) {
+  const shown = ms === null || ms === undefined ? "" : String(ms / unitMs);
+  const { input, element } = textField(label, shown, {}, `Or a duration such as 5m. ${hint}`);
+  const value = () => {
+    const text = input.value.trim();
+    if (!text) return null;
+    return /^\d*\.?\d+$/.test(text) ? Math.round(Number(text) * unitMs) : parseDuration(label, text);
+  };
+  return { input, element, value, isChanged: () => value() !== (ms ?? null) };
+}
+
+/**
+ * Creates a field for a position in a stream, which the coordinator resolves.
+ * @param {string} label
+ * @param {Properties} properties
+ */
+export function positionField(label, properties, hint = "") {
+  const forms = "earliest, latest, an age such as 5m, a time such as 2026-01-31T12:00:00Z, or an entry ID.";
+  const { input, element } = textField(label, "", { spellcheck: "false", ...properties }, `${forms} ${hint}`);
+  return { input, element, value: () => input.value.trim() || null };
+}
+
+/** @param {string} label */
+export function checkField(label) {
+  const input = h("input", { id: `field-${(lastId += 1)}`, type: "checkbox" });
+  return { input, element: h("div", { class: "field check" }, input, h("label", { for: input.id }, label)) };
+}
