@@ -147,7 +147,9 @@ export class OverviewPage {
       controls,
       omitted &&
         found.length === groups.length &&
-        placeholder(`These most need attention. Use the filter to find ${count(omitted.count)} other groups.`),
+        placeholder(
+          `These most need attention. Use the filter to find ${count(omitted.count)} other groups.`,
+        ),
     ];
   }
 }
