@@ -73,7 +73,7 @@ export class StreamsPage {
       get("monitoring/health", { signal }),
       getTopGroups("", signal),
     ];
-    const [list, health, { groups }] = await Promise.all(reads);
+    const [list, health, groups] = await Promise.all(reads);
     if (pages !== this.#pages) return;
     const { streams, next } = list;
     if (!streams.length && !next && pages.length) return this.#turnTo(pages.slice(0, -1));
@@ -97,7 +97,7 @@ export class StreamsPage {
 
   /**
    * @param {Api.StreamSummary} summary
-   * @param {Api.GroupResponse[]} groups
+   * @param {Api.GroupList} groups
    */
   #cells(summary, groups) {
     const { context } = this;
@@ -156,9 +156,9 @@ export class StreamsPage {
 /**
  * Renders each group of a stream with its status.
  * @param {Api.StreamSummary} summary
- * @param {Api.GroupResponse[]} groups Those of all streams.
+ * @param {Api.GroupList} list The groups of all streams that most need attention.
  */
-function groupsCell({ streamPrefix: stream, consumerGroups }, groups) {
+function groupsCell({ streamPrefix: stream, consumerGroups }, { groups, omitted }) {
   const own = groups.filter((group) => group.streamPrefix === stream);
   return consumerGroups.map((name) => {
     const group = own.find(({ consumerGroup }) => consumerGroup === name);
@@ -168,7 +168,7 @@ function groupsCell({ streamPrefix: stream, consumerGroups }, groups) {
       { class: "stream-group", "data-key": name },
       link,
       " ",
-      group ? statusOf(group) : badge("no metadata", "bad"),
+      group ? statusOf(group) : !omitted && badge("no metadata", "bad"),
     );
   });
 }
