@@ -79,13 +79,17 @@ pub(super) fn table() -> Vec<Route> {
         data("seek", &group("/seek"))
             .post(controls::change::<SeekRequest>)
             .delete(controls::change::<CancelSeekRequest>),
-        data("group", GROUP).get(groups::read).post(groups::create).delete(groups::delete),
+        data("group", GROUP)
+            .query(&["withPlan"])
+            .get(groups::read)
+            .post(groups::create)
+            .delete(groups::delete),
         Route::new("stream_routing", &format!("{STREAM}/producer-routing"), Access::Routing)
             .get(producer_routing::of_stream),
         Route::new("producer_routing", &group("/producer-routing"), Access::Routing)
             .get(producer_routing::read),
         Route::new(WILL, &group("/members/{m}/will"), Access::Member).post(will::will),
-        data("evict_member", &group("/members/{m}")).delete(groups::evict),
+        data("evict_member", &group("/members/{m}")).query(&["withPlan"]).delete(groups::evict),
         monitoring("health", "/health").filtered().get(monitoring::health),
         monitoring("session", "/session").filtered().get(login::session),
         monitoring("compatibility", "/compatibility").filtered().get(monitoring::compatibility),

@@ -168,14 +168,14 @@ export function confirmPlan(context, change) {
 }
 
 /**
- * Coordinators of 0.10 reject the field `plan`, and have no error code for that.
+ * Coordinators of 0.10 reject the field `plan` or the parameter `withPlan`, and have no error code for that.
  * @param {unknown} error
  */
 function explainOlderCoordinator(error) {
   if (
     error instanceof ApiError &&
     error.code === "INVALID_REQUEST" &&
-    /unknown field `plan`/.test(error.message)
+    /unknown field `plan`|unknown query parameter "withPlan"/.test(error.message)
   ) {
     error.message =
       "Nothing was changed: a coordinator of version 0.10 answered, which cannot limit a change to its plan. " +

@@ -66,6 +66,15 @@ export default async function ({ page, url, ask }) {
   await press("Seek");
   await shows(page, ".outcome", /gives up 1 unprocessed message/);
 
+  // It would ignore the plan of a group's deletion, but it rejects an unknown parameter.
+  const unknown = { errorCode: "INVALID_REQUEST", message: 'unknown query parameter "withPlan": this route takes none' };
+  await page.route(/groups\/billing\?withPlan=true$/, (route) => route.fulfill({ status: 400, json: unknown }), { times: 1 });
+  await open("Delete group", { "Type the group name": "billing" });
+  await press("Show plan");
+  await press("Delete group");
+  await shows(page, "dialog .error", /Nothing was changed: a coordinator of version 0.10/);
+  await press("Cancel");
+
   // The stream gets another group after the plan.
   await createStream(url, "clicks", 1);
   await page.getByRole("link", { name: "Streams" }).click();

@@ -196,7 +196,15 @@ impl Mutation<'_> {
         body["requestedBy"] = change.requested_by(client.user()).into();
         body["reason"] = change.reason.clone().into();
         body["dryRun"] = dry_run.into();
-        client.mutate(self.method.clone(), self.path, &body).await
+        client.mutate(self.method.clone(), self.path, &self.query(), &body).await
+    }
+
+    /// Returns the query that makes version 0.10 reject a plan that it would otherwise ignore.
+    fn query(&self) -> Vec<(&'static str, String)> {
+        let names_group_or_member =
+            matches!(self.path, ["streams", _, "groups", _] | ["streams", _, "groups", _, "members", _]);
+        let needs_parameter = names_group_or_member && self.body.get("plan").is_some();
+        if needs_parameter { vec![("withPlan", "true".to_owned())] } else { Vec::new() }
     }
 }
 
