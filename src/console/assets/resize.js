@@ -12,6 +12,8 @@ import { problemLine } from "./problems.js";
 /** @import { MemberTags } from "./model.js" */
 
 const MAX_MEMBERS = 20;
+/** The ID of a resize that had nothing to do, because someone else has made it since the plan. */
+const NOOP = "noop";
 
 /** The counterpart of `--force` for a resize and a rollback. */
 function forceField() {
@@ -54,7 +56,10 @@ export function resize(context, { suggested, tags }) {
     show: (plan) => describeResize(plan, tags),
     canConfirm: (plan) => !plan.refusals?.length && plan.fromShardCount !== plan.targetShardCount,
     destroys: (plan) => plan.retire === "DELETE" && plan.shardsToDrain.length > 0,
-    report: (result) => `The resize to ${plural(result.targetShardCount, "shard")} has started.`,
+    report: ({ reshardingId, targetShardCount }) =>
+      reshardingId === NOOP
+        ? `The stream already has ${plural(targetShardCount, "shard")}, so nothing was changed.`
+        : `The resize to ${plural(targetShardCount, "shard")} has started.`,
   });
   target.input.select();
 }

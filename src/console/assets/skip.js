@@ -129,6 +129,7 @@ function describeBacklogPlan(plan, done) {
  */
 function describeBacklogResult({ backlog }, done) {
   const { skipped, isFinished } = backlog ?? {};
+  if (skipped === 0) return `The key had no unfinished messages, so none was ${done}.`;
   if (!isFinished) return `The key's backlog is being ${done}. The number of messages is not known yet.`;
   if (!isKnown(skipped)) return `The key's backlog was ${done}. The consumers log the number of messages.`;
   return `${plural(skipped, "message was", "messages were")} ${done}.`;
