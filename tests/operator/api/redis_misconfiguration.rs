@@ -8,7 +8,9 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use reqwest::StatusCode;
 use rsc_protocol::{ErrorCode, GroupKey};
-use rsc_testkit::{Api, Daemon, Hook, Proxy, RedisServer, Tool, join_request, monitoring_path, wait_until};
+use rsc_testkit::{
+    Api, Cli, Daemon, Hook, Proxy, RedisServer, Tool, join_request, monitoring_path, wait_until,
+};
 use serde_json::Value;
 
 /// Asserts that `rsc serve` fails to start, and returns its error line.
@@ -393,6 +395,21 @@ async fn health_tracks_revoked_permissions() {
     ];
     // Each case waits for two cached checks to expire, so they run side by side.
     join_all(cases.map(|(revoked, granted, parts)| expect_permission_tracked(revoked, granted, parts))).await;
+}
+
+#[tokio::test]
+async fn denied_group_hides_no_other_group() {
+    let (redis, daemon, _) = healthy_coordinator().await;
+    let api = daemon.api();
+    api.create_stream("mail", 1).await;
+    let all_but_mail = ["~redis-stream:coord:[^{]*", "~redis-stream:coord:{[^m]*", "~orders:*", "~mail:*"];
+    command(&redis, &[&["ACL", "SETUSER", "u", "resetkeys"], &all_but_mail[..]].concat()).await;
+
+    let groups = Cli::for_daemon(&daemon).run(&["groups"]).await.expect_success().stdout;
+    let is_unavailable =
+        |stream: &str| groups.lines().any(|line| line.contains(stream) && line.contains("UNAVAILABLE"));
+    assert!(groups.contains("orders") && !is_unavailable("orders") && is_unavailable("mail"), "{groups}");
+    wait_for_reason(&api, &["no access to key redis-stream:coord:{mail"]).await;
 }
 
 #[tokio::test]

@@ -14,8 +14,8 @@ use rsc_actors::error::{CoordinatorError, Result};
 use rsc_actors::runtime::Job;
 use rsc_actors::storage::index_cache::Entry;
 use rsc_group_core::Group;
-use rsc_protocol::GroupKey;
 use rsc_protocol::problems::Severity;
+use rsc_protocol::{ErrorCode, GroupKey};
 
 use super::Queries;
 use super::group::GroupSnapshot;
@@ -49,7 +49,7 @@ pub struct GroupHealth {
     pub count: usize,
     /// The unhealthy groups and the index entries that lack metadata.
     pub problems: GroupList,
-    /// The groups that this check has read.
+    /// The groups that this check has read, or that Redis has denied it.
     pub checked: BTreeSet<GroupKey>,
 }
 
@@ -105,6 +105,12 @@ impl Queries {
         let mut rows = BTreeMap::new();
         while let Some((entry, found)) = lookups.try_next().await? {
             checked.extend(found.owner().cloned());
+            // The caller's access check then names the missing permission.
+            if let EntryState::Damaged(group, error) = &found
+                && error.code == ErrorCode::RedisCommandDenied
+            {
+                checked.insert(group.clone());
+            }
             rows.insert(&entry.position, found.into_row(&self.health).await);
         }
 

@@ -27,7 +27,8 @@ pub type StreamFilter<'a> = &'a (dyn Fn(&str) -> bool + Sync);
 pub(super) enum EntryState {
     /// The metadata, and an error if the mutex key has the wrong type.
     Group(Box<Group>, Option<CoordinatorError>),
-    /// The metadata is corrupt or in a slot that is being moved, or both it and the index entry are lost.
+    /// The metadata is corrupt, denied or in a slot that is being moved, or both it and the index entry are
+    /// lost.
     Damaged(GroupKey, CoordinatorError),
     /// An index entry without metadata, and the groups that may have lost it.
     Missing(String, Vec<GroupKey>),
@@ -118,10 +119,10 @@ async fn read(catalog: &Catalog, entry: &Entry) -> Result<EntryState, StoreError
     let resolved = match resolve(&catalog.storage, entry.candidates.clone()).await {
         Ok(resolved) => resolved,
         Err(error) => {
-            // An interrupted reshard stops only the groups of one slot, so the others are still listed.
+            // An interrupted reshard or an ACL can stop only some groups, so the others are still listed.
             let group = entry.candidates.iter().find(|group| existed(group)).or(entry.candidates.first());
             return match group {
-                Some(group) if error.is_slot_moving() => {
+                Some(group) if error.is_slot_moving() || error.is_permission_denied() => {
                     Ok(EntryState::Damaged(group.clone(), CoordinatorError::store(&error)))
                 }
                 _ => Err(error),
