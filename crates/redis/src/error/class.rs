@@ -33,12 +33,13 @@ pub enum ReplyClass {
     /// The command is unsupported, renamed or disabled.
     UnknownCommand,
     /// Repeating the command does not help. Most of these errors concern its key or its arguments,
-    /// such as `WRONGTYPE`, `NOGROUP`, `BUSYGROUP`, `NOSCRIPT` and `CROSSSLOT`.
+    /// such as `WRONGTYPE`, `NOGROUP`, `BUSYGROUP`, `NOSCRIPT` and `CROSSSLOT`. A script's access to a
+    /// "non local key" is one too, because the script may already have written.
     Other,
 }
 
 /// The phrases, in lower case, of the errors that have no code of their own. Most come from inside a script.
-const PHRASES: [(&str, ReplyClass); 12] = [
+const PHRASES: [(&str, ReplyClass); 11] = [
     ("max number of clients", ReplyClass::TooManyClients),
     ("unknown command", ReplyClass::UnknownCommand),
     ("unknown redis command", ReplyClass::UnknownCommand),
@@ -49,7 +50,6 @@ const PHRASES: [(&str, ReplyClass); 12] = [
     ("can't access at least one of the keys", ReplyClass::Denied),
     ("while the cluster is down", ReplyClass::ClusterDown),
     ("access a slot not served", ReplyClass::ClusterDown),
-    ("access a non local key", ReplyClass::SlotMoving),
     ("access a slot being trimmed", ReplyClass::SlotMoving),
 ];
 
@@ -123,7 +123,7 @@ mod tests {
         for (message, expected, is_transient) in [
             ("MOVED 1 127.0.0.1:7000", Redirected, true),
             ("TRYAGAIN Multiple keys request during rehashing of slot", SlotMoving, true),
-            ("ERR Script attempted to access a non local key in a cluster node", SlotMoving, true),
+            ("ERR Script attempted to access a non local key in a cluster node", Other, false),
             ("CLUSTERDOWN Hash slot not served", ClusterDown, true),
             ("ERR Script attempted to execute a command while the cluster is down", ClusterDown, true),
             ("READONLY You can't write against a read only replica.", Replica, true),
