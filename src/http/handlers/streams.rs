@@ -32,13 +32,17 @@ pub(crate) async fn list(
     let query = Query::of(&http)?;
     let after = query.get("after").unwrap_or_default().to_owned();
     let limit = query.limit()?;
+    // The nodes and their memory also tell of other streams.
+    let shows_memory = !streams.is_limited();
     let include = move |prefix: &str| *prefix > *after && streams.allows(prefix);
     let list = state.coordinator.in_background(async move |coordinator| {
         coordinator.refresh_lag(&include).await;
         let list = coordinator.data().list_streams(include, limit).await;
         list.map(|mut list| {
             list.streams.iter_mut().for_each(|stream| coordinator.lag().complete_stream(stream));
-            list.memory = coordinator.memory().usage();
+            if shows_memory {
+                list.memory = coordinator.memory().usage();
+            }
             list
         })
     });
