@@ -250,7 +250,9 @@ impl CoordinatorError {
                     "{slot} of the Redis cluster is being moved between nodes ({})",
                     reply.code
                 ))
-                .with_hint("if no reshard is running, finish the move with `redis-cli --cluster fix`")
+                .with_hint(
+                    "if no reshard is running, finish the move with `redis-cli --cluster fix HOST:PORT`",
+                )
             }
             StoreError::Rejected(reply) => {
                 unavailable(&format!("Redis rejected the command with {}", reply.code))

@@ -9,6 +9,10 @@ use redis::{ErrorKind, RedisError};
 use super::{Hint, RedisClientError, ReplyClass, SettingNames};
 use crate::slot::key_slot;
 
+const SLOT_IS_MOVING: Hint = Hint::Text(
+    "the slot is being moved between nodes: if no reshard is running, run redis-cli --cluster fix HOST:PORT",
+);
+
 /// An error reply. `Display` adds the context and a hint to the server's message.
 #[derive(Clone, Debug)]
 pub struct ServerError {
@@ -151,6 +155,7 @@ impl ServerError {
             ),
             ReplyClass::LoggedOut => Hint::CREDENTIALS,
             ReplyClass::Replica => Hint::ConnectToMaster,
+            ReplyClass::Redirected if self.code == "ASK" => SLOT_IS_MOVING,
             ReplyClass::Redirected => Hint::Check(&[super::Setting::Mode]),
             ReplyClass::OutOfMemory => Hint::Text("redis has reached maxmemory: raise it or remove data"),
             ReplyClass::TooFewReplicas => {
@@ -161,9 +166,7 @@ impl ServerError {
             ReplyClass::ClusterDown => Hint::Text(
                 "slots of the cluster have no master, or the node is partitioned: see CLUSTER INFO",
             ),
-            ReplyClass::SlotMoving => Hint::Text(
-                "the slot is being moved between nodes: if no reshard is running, run redis-cli --cluster fix",
-            ),
+            ReplyClass::SlotMoving => SLOT_IS_MOVING,
             ReplyClass::Busy => Hint::Text("a script is blocking redis: see SCRIPT KILL"),
             ReplyClass::Unblocked | ReplyClass::UnknownCommand | ReplyClass::Other => return None,
         })
