@@ -9,7 +9,7 @@ import { warnings } from "./outcome.js";
 
 const REQUESTER_KEY = "rsc-requested-by";
 /** The coordinator refuses a confirmation with these codes if its plan no longer holds. */
-const OUTDATED = ["PLAN_OUTDATED", "GROUP_NOT_WAITING"];
+const OUTDATED = ["PLAN_OUTDATED", "GROUP_NOT_WAITING", "ACTIVE_MIGRATION_EXISTS"];
 const NOT_LIMITED = "The coordinator that answered does not limit the change to this plan.";
 
 /**
@@ -102,6 +102,7 @@ export function confirmChange(context, change) {
  * @property {(plan: Plan) => Content} show
  * @property {(plan: Plan) => boolean} [canConfirm] False for a plan that is empty or would be rejected.
  * @property {(plan: Plan) => boolean} [destroys] Whether messages are lost, which makes the button red.
+ * @property {boolean} [isExact] Whether the request names all that it changes, so that it needs no limit.
  */
 
 /**
@@ -132,7 +133,7 @@ export function confirmPlan(context, change) {
     if (plannedEdits !== edits) return;
     replace(planBox, change.show(plan), warnings(plan));
     if (canConfirm(plan)) {
-      if (!plan.confirmWith) planBox.append(h("p", { class: "muted" }, NOT_LIMITED));
+      if (!plan.confirmWith && !change.isExact) planBox.append(h("p", { class: "muted" }, NOT_LIMITED));
       const onClick = (/** @type {Event} */ event) => {
         // The second click of a double click was not meant for a plan that has just appeared.
         if (!(event instanceof MouseEvent && event.detail > 1)) dialog.run(() => confirm(plan));
@@ -154,7 +155,7 @@ export function confirmPlan(context, change) {
       if (!OUTDATED.includes(error.code)) throw error;
       dialog.mainButton.focus();
       await showPlan();
-      const refusal = `Nothing was changed: ${error.message}. This is the new plan.`;
+      const refusal = `Refused: ${error.message}.`;
       planBox.prepend(h("p", { class: "error", role: "alert" }, refusal));
     }
   }

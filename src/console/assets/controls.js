@@ -4,7 +4,7 @@ import { h, isolated } from "./dom.js";
 import { adminPath, get, post, remove } from "./api.js";
 import { confirmChange, confirmPlan } from "./changes.js";
 import { durationField, positionField, textField } from "./fields.js";
-import { count, duration, plural } from "./format.js";
+import { count, duration, isKnown, plural } from "./format.js";
 import { time } from "./times.js";
 
 function shardsField() {
@@ -19,6 +19,12 @@ function shardsField() {
 
 /** @typedef {Pick<Api.Controls, "memberLeaseTtlMs" | "rebalanceTimeoutMs">} Settings */
 
+/** @type {{name: keyof Settings, label: string}[]} */
+const SETTINGS = [
+  { name: "memberLeaseTtlMs", label: "lease" },
+  { name: "rebalanceTimeoutMs", label: "rebalance timeout" },
+];
+
 /**
  * @param {GroupContext} context
  * @param {Settings} shown
@@ -30,6 +36,7 @@ export function settings(context, shown) {
     rebalanceTimeoutMs: durationField("Rebalance timeout in seconds", shown.rebalanceTimeoutMs, 1_000, hint),
   };
   const endpoint = adminPath(context.group, "settings");
+  let known = shown;
   /**
    * @param {object} body
    * @returns {Promise<Api.ControlsResponse>}
@@ -38,22 +45,28 @@ export function settings(context, shown) {
     const edited = Object.entries(fields).filter(([, field]) => field.isChanged());
     if (!edited.length) throw new Error("No setting has been changed.");
     const changes = Object.fromEntries(edited.map(([name, field]) => [name, field.value()]));
-    if (!Object.values(changes).includes(null)) return post(endpoint, { ...changes, ...body });
-    // The API resets all omitted settings or none, so the request repeats the other one's current value.
-    // The dry run binds it to that value.
+    // The dry run binds the request to the values that are read after it.
     /** @type {Api.ControlsResponse} */
     const { confirmWith } = await post(endpoint, { ...body, reset: true, dryRun: true });
     /** @type {Api.ControlsResponse} */
     const { controls } = await get(endpoint);
     const { memberLeaseTtlMs, rebalanceTimeoutMs } = controls;
-    return post(endpoint, {
-      memberLeaseTtlMs,
-      rebalanceTimeoutMs,
-      ...changes,
-      reset: true,
-      ...body,
-      ...confirmWith,
-    });
+    const before = known;
+    known = { memberLeaseTtlMs, rebalanceTimeoutMs };
+    const replaced = SETTINGS.find(
+      ({ name }) => name in changes && (known[name] ?? null) !== (before[name] ?? null),
+    );
+    if (replaced) {
+      const value = known[replaced.name];
+      const current = isKnown(value) ? duration(value) : "the coordinator's value";
+      throw new Error(
+        `Someone has set the ${replaced.label} to ${current}. Press Configure again to replace that.`,
+      );
+    }
+    // The API resets all omitted settings or none, so a reset repeats the other one's current value.
+    const reset = Object.values(changes).includes(null) && { ...known, reset: true };
+    const limit = reset ? confirmWith : null;
+    return post(endpoint, { ...reset, ...changes, ...body, ...limit });
   };
   confirmChange(context, {
     title: ["Configure ", isolated(context.group.name)],

@@ -79,6 +79,7 @@ export function skipMessage(context, { shardIndex, id }, facts) {
       facts.filter(Boolean).map((line) => [h("br"), line]),
     ],
     action: "Skip message",
+    isExact: true,
     ...sender(context.group, () => ({ shardIndex, id })),
     ...skipDescriptions(context.group),
   });

@@ -87,6 +87,10 @@ export class StreamsPage {
       rows.length
         ? table("Streams", COLUMNS, rows, { class: "cards streams", "data-key": pages.length })
         : placeholder(`No streams${scope}.`),
+      groups.omitted &&
+        placeholder(
+          `Only the ${count(groups.groups.length)} groups that most need attention show their status.`,
+        ),
       pager({
         previous: pages.length ? () => this.#turnTo(pages.slice(0, -1)) : null,
         next: next ? () => this.#turnTo([...pages, next]) : null,

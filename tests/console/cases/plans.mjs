@@ -40,6 +40,9 @@ export default async function ({ page, url, ask }) {
   await page.goBack();
   await open("Settings", { "Lease in seconds": "" });
   await call(url, "POST", `${GROUP}/settings`, { rebalanceTimeoutMs: 800_000, ...OTHER });
+  await call(url, "POST", `${GROUP}/settings`, { memberLeaseTtlMs: 50_000, ...OTHER });
+  await press("Configure");
+  await shows(page, "dialog .error", /Someone has set the lease to 50 s/);
   await press("Configure");
   await dialog.waitFor({ state: "detached" });
   assert.deepEqual(await settings(), { rebalanceTimeoutMs: 800_000 });
@@ -87,7 +90,7 @@ export default async function ({ page, url, ask }) {
   await call(url, "POST", "streams/clicks/groups/mail", OTHER);
   await redis("XADD", "clicks:0", "*", "a", "b");
   await press("Delete");
-  await shows(page, ".plan", /^Nothing was changed[^]*Deletes 2 groups.*Deletes 1 message[^]*still being written/);
+  await shows(page, ".plan", /^Refused: .* nothing was changed[^]*Deletes 2 groups.*Deletes 1 message[^]*still being written/);
   await press("Delete");
   await shows(page, ".outcome", /^Deleted 2 groups.*Deleted 1 message/);
 }
