@@ -30,6 +30,20 @@ pub enum TimeError {
     NotAPosition(String),
     #[error("invalid time {0:?}: expected a delay such as 5m, or a time up to 9999-12-30T00:00:00Z")]
     NotATime(String),
+    #[error("{0:?} is ambiguous: write m for minutes, or months in full")]
+    MinutesOrMonths(String),
+}
+
+/// Refuses a duration with the unit `M`, which humantime reads as months, and most people as minutes.
+///
+/// # Errors
+/// [`TimeError::MinutesOrMonths`].
+pub fn check_unit(text: &str) -> Result<(), TimeError> {
+    let mut units = text.split(|character: char| !character.is_alphabetic());
+    if units.any(|unit| unit == "M") {
+        return Err(TimeError::MinutesOrMonths(first_chars(text, MAX_ECHOED_CHARS).to_owned()));
+    }
+    Ok(())
 }
 
 /// A [`Position`], or an age such as `5m`.
@@ -64,6 +78,7 @@ impl FromStr for RequestedPosition {
         {
             return Ok(Self::Fixed(position));
         }
+        check_unit(text)?;
         parse_distance(text).map(Self::Age).ok_or_else(|| error_for(text, TimeError::NotAPosition))
     }
 }
@@ -105,6 +120,7 @@ impl FromStr for RequestedDeadline {
         if let Ok(time) = text.parse::<jiff::Timestamp>() {
             return Ok(Self::Fixed(Timestamp::from_millis(time.as_millisecond())));
         }
+        check_unit(text)?;
         parse_distance(text).map(Self::Delay).ok_or_else(|| error_for(text, TimeError::NotATime))
     }
 }
@@ -171,6 +187,9 @@ mod tests {
         for text in ["2027-01-05", "2027-01-05T12:00", "2027-01-05 12:00:00.123"] {
             assert_eq!(text.parse::<RequestedPosition>(), Err(TimeError::NoZone(text.to_owned())));
             assert_eq!(text.parse::<RequestedDeadline>(), Err(TimeError::NoZone(text.to_owned())));
+        }
+        for text in ["5M", "1h 5M"] {
+            assert_eq!(text.parse::<RequestedPosition>(), Err(TimeError::MinutesOrMonths(text.to_owned())));
         }
         for text in ["0", "5", "2027-01", "1799148540", "20270105", ""] {
             assert_eq!(text.parse::<RequestedPosition>(), Err(TimeError::NotAPosition(text.to_owned())));

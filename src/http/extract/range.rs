@@ -79,7 +79,9 @@ impl Bound {
         let expected = "an age such as 5m, a time such as 2026-01-31T12:00:00Z, a message ID, ( plus an ID \
                         for an exclusive bound, or milliseconds";
         text.parse().map(RequestedBound::Position).map_err(|error| match error {
-            TimeError::NoZone(_) => ApiError::invalid(format!("{name}: {error}")),
+            TimeError::NoZone(_) | TimeError::MinutesOrMonths(_) => {
+                ApiError::invalid(format!("{name}: {error}"))
+            }
             TimeError::NotAPosition(_) | TimeError::NotATime(_) => invalid_parameter(name, text, expected),
         })
     }

@@ -2,7 +2,7 @@
 
 use rsc_client::message_id;
 use rsc_protocol::Timestamp;
-use rsc_protocol::requested_time::{RequestedDeadline, RequestedPosition, TimeError};
+use rsc_protocol::requested_time::{RequestedDeadline, RequestedPosition, TimeError, check_unit};
 use rsc_protocol::routing::ProducerRouting;
 use serde::Deserialize;
 
@@ -10,8 +10,10 @@ use super::api::client::{Client, monitoring_path};
 use super::error::CommandResult;
 
 /// Parses a duration such as `5m` into milliseconds.
-pub(crate) fn parse_millis(text: &str) -> Result<u64, humantime::DurationError> {
-    Ok(u64::try_from(humantime::parse_duration(text)?.as_millis()).unwrap_or(u64::MAX))
+pub(crate) fn parse_millis(text: &str) -> Result<u64, String> {
+    check_unit(text).map_err(|error| error.to_string())?;
+    let duration = humantime::parse_duration(text).map_err(|error| error.to_string())?;
+    Ok(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX))
 }
 
 pub(crate) fn parse_position(text: &str) -> Result<RequestedPosition, String> {

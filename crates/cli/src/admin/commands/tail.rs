@@ -77,7 +77,7 @@ fn parse_start(text: &str) -> Result<RequestedPosition, String> {
     match text.parse() {
         // In Redis, 0 is the first ID.
         _ if text == "0" => Ok(RequestedPosition::Fixed(Position::Earliest)),
-        Err(error @ TimeError::NoZone(_)) => Err(error.to_string()),
+        Err(error @ (TimeError::NoZone(_) | TimeError::MinutesOrMonths(_))) => Err(error.to_string()),
         Ok(RequestedPosition::Fixed(Position::Latest)) | Err(_) => {
             Err("expected an age such as 10m, a time such as 2026-01-31T12:00:00Z, an ID or earliest"
                 .to_owned())
