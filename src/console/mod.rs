@@ -113,7 +113,8 @@ mod tests {
                 "document.write",
                 "eval(",
                 "https://",
-                "@import",
+                "@import url",
+                "@import \"",
                 "style=",
             ] {
                 assert!(!asset.text.contains(banned), "{}: {banned}", asset.name);

@@ -51,6 +51,7 @@ export class ShardSearch {
    * @param {ReadOptions} options
    */
   async readMore(limit, { signal, onProgress }) {
+    const isFirstPage = !this.#unread.size;
     this.#newest ??= await this.#readNewest(signal);
     const shards = await this.#shardsWithMessages(signal);
     /** @type {ShardMessage[]} */
@@ -64,6 +65,8 @@ export class ShardSearch {
       const messages = await this.#read(shardIndex, this.#unreadOf(shardIndex), limit + 1, signal);
       found = this.#sorted([...found, ...messages]).slice(0, limit + 1);
     }
+    // The coordinator caches the pages of a shard for a second, so they can lack the newest message.
+    if (isFirstPage && this.order === "desc") this.#newest = found[0]?.id ?? "";
     this.progress = null;
     this.hasMore = found.length > limit;
     this.shown = found.slice(0, limit);

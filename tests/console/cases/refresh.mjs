@@ -90,6 +90,9 @@ export default async function ({ page, url, ask }) {
   await redis("XADD", "orders:0", "*", "rsc-key", "newcomer");
   const offer = page.getByRole("button", { name: "Show new messages" });
   await pollUntil("new messages are offered", () => offer.isVisible());
-  await offer.click();
-  await shows(page, ".tab:visible .messages", /newcomer/);
+  // The skipped pauses can let a read get the coordinator's cached page, after which the offer returns.
+  await pollUntil("the new message is shown", async () => {
+    if (await offer.isVisible()) await offer.click();
+    return (await page.locator(".tab:visible .messages").innerText({ timeout: 1_000 })).includes("newcomer");
+  });
 }
