@@ -20,11 +20,8 @@ function describeRemoval({ dryRun, removal }) {
   );
 }
 
-/**
- * @param {GroupContext} context
- * @param {Maybe<Api.Backlog>} backlog From the latest sample.
- */
-export function removeGroup(context, backlog) {
+/** @param {GroupContext} context */
+export function removeGroup(context) {
   const { group } = context;
   const fromRedis = checkField(
     "Also remove it from Redis, and give up the messages that it has not processed",
@@ -50,14 +47,6 @@ export function removeGroup(context, backlog) {
         "The group would be deleted.",
         plan.liveMembers ? ` Its ${plural(plan.liveMembers, "live member")} would stop.` : null,
       ),
-      // A removal from Redis has a warning with a current count.
-      !plan.removal && backlog?.lag
-        ? h(
-            "p",
-            { class: "warning" },
-            `The group leaves ${backlog.lagIsAtLeast ? "at least " : ""}${plural(backlog.lag, "unprocessed message")}.`,
-          )
-        : null,
       describeRemoval(plan),
     ],
     destroys: () => fromRedis.input.checked,

@@ -14,7 +14,7 @@ import { repair, resize } from "./resize.js";
  * @param {Api.GroupResponse} summary
  * @param {MemberTags} tags
  */
-export function groupTools(context, { controls = {}, shardCount, flow }, tags) {
+export function groupTools(context, { controls = {}, shardCount }, tags) {
   return [
     controls.seek && button("Stop seek", () => cancelSeek(context)),
     button("Pause", () => pause(context)),
@@ -22,7 +22,7 @@ export function groupTools(context, { controls = {}, shardCount, flow }, tags) {
     button("Seek", () => seek(context), { disabled: Boolean(controls.seek) }),
     button("Settings", () => settings(context, controls)),
     button("Resize stream", () => resize(context, { suggested: shardCount, tags })),
-    button("Delete group", () => removeGroup(context, flow?.total), { class: "danger-text" }),
+    button("Delete group", () => removeGroup(context), { class: "danger-text" }),
   ];
 }
 

@@ -51,7 +51,7 @@ export default async function ({ page, url, ask, until }) {
   await dialog.getByLabel("Type the group name").fill("billing");
   await dialog.getByLabel("Force deletion").check();
   await dialog.getByRole("button", { name: "Show plan" }).click();
-  await dialog.getByText("leaves 14,093 unprocessed messages").waitFor();
+  await dialog.getByText("leaves 14093 unprocessed messages").waitFor();
 
   await ask("ACL SETUSER default -xinfo");
   await page.goto(`${url}/console#/`);
