@@ -38,7 +38,7 @@ pub(crate) enum CloseReason {
 pub(crate) enum PushError {
     Full,
     /// Returns the request so that the sender can retry.
-    Closed(CloseReason, Request),
+    Closed(CloseReason, Box<Request>),
 }
 
 /// The input of one transaction.
@@ -130,7 +130,7 @@ impl Inbox {
         let (reply, receiver) = oneshot::channel();
         let mut state = self.state.lock();
         if let Some(closed) = state.closed {
-            return Err(PushError::Closed(closed, request));
+            return Err(PushError::Closed(closed, Box::new(request)));
         }
         if state.queue.len() >= self.capacity {
             return Err(PushError::Full);

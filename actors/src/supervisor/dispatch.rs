@@ -161,7 +161,7 @@ impl Actors {
                 }
                 Err(PushError::Closed(CloseReason::GroupAbsent, returned)) => {
                     shared.registry.remove(group, &handle.inbox);
-                    request = returned;
+                    request = *returned;
                 }
             }
         }
