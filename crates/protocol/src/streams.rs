@@ -41,7 +41,7 @@ pub struct StreamList {
     pub streams: Vec<StreamSummary>,
     /// The `after` value for the next page, or `null`.
     pub next: Option<String>,
-    /// The memory use of each Redis master at the latest check. Absent if it is unknown.
+    /// The memory use of each Redis master. Absent if it is unknown, or the user is limited to some streams.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub memory: Vec<NodeUsage>,
 }
