@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use rsc_protocol::backoff::Backoff;
 
-use super::context::Context;
+use super::context::{Context, REQUEST_BACKOFF};
 use super::fence;
 use crate::interface::notice::{Notice, Work};
 use crate::interface::request::{Answer, OwnerStep};
@@ -16,8 +16,6 @@ use crate::model::ids::Task;
 const MAX_BATCH: usize = 512;
 /// How long an acknowledgement may wait for others to join it.
 const LINGER: Duration = Duration::from_millis(1);
-const INITIAL_BACKOFF: Duration = Duration::from_millis(20);
-const MAX_BACKOFF: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub(super) struct Acknowledger {
@@ -44,8 +42,7 @@ enum State {
 
 impl Acknowledger {
     pub(super) fn new() -> Self {
-        let backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
-        Acknowledger { state: State::Idle, backoff, unaccepted_since: None }
+        Acknowledger { state: State::Idle, backoff: REQUEST_BACKOFF, unaccepted_since: None }
     }
 
     pub(super) fn advance(&mut self, context: &mut Context<'_>) {

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use rsc_protocol::backoff::Backoff;
 use rsc_protocol::key_list::Coverage;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::pending::ShardReport;
@@ -26,6 +27,13 @@ use crate::shared::evidence::ProcessMessage;
 use crate::shared::process::Process;
 use crate::shared::recent_keys::{LatestDeadLetter, RecentKey};
 use crate::shared::step::{Shared, Step};
+
+/// The delays before a task repeats a request that has failed.
+///
+/// A request that fails just before a failover ends makes its shard wait for one more delay, so a longer
+/// maximum would add to every outage. With a shorter one, each shard would send a sick Redis more requests.
+pub(super) const REQUEST_BACKOFF: Backoff =
+    Backoff::new(Duration::from_millis(20), Duration::from_millis(500));
 
 /// A request whose answer the session waits for.
 #[derive(Debug)]

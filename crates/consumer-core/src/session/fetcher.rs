@@ -10,7 +10,7 @@ use rsc_protocol::backoff::Backoff;
 use rsc_protocol::monitoring::EntryId;
 
 use super::claim::Claim;
-use super::context::Context;
+use super::context::{Context, REQUEST_BACKOFF};
 use crate::interface::error::RequestError;
 use crate::interface::notice::Work;
 use crate::interface::request::{Answer, Request};
@@ -18,8 +18,6 @@ use crate::model::ids::Task;
 use crate::model::retry::Attempts;
 use crate::schedule::FetchPlan;
 
-const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
-const MAX_BACKOFF: Duration = Duration::from_secs(2);
 /// The pause after a fetch that has filled the memory for retries. Without it, each retry that ends would get
 /// one request to store its result, and another to load a single message in its place.
 const LINGER: Duration = Duration::from_millis(10);
@@ -46,8 +44,7 @@ enum State {
 
 impl Fetcher {
     pub(super) fn new(context: &Context<'_>) -> Self {
-        let backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
-        Fetcher { state: State::Idle, backoff, max_messages: context.settings().read_ahead }
+        Fetcher { state: State::Idle, backoff: REQUEST_BACKOFF, max_messages: context.settings().read_ahead }
     }
 
     pub(super) fn is_idle(&self) -> bool {

@@ -12,7 +12,7 @@ use rsc_protocol::backoff::Backoff;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::retained::{EndedKeys, Record, RetainedKey};
 
-use super::context::Context;
+use super::context::{Context, REQUEST_BACKOFF};
 use crate::interface::error::RequestError;
 use crate::interface::notice::{Notice, Work};
 use crate::interface::request::{Answer, OwnerStep, RecordResult, RecordUpdate, Reply, Request};
@@ -25,8 +25,6 @@ use crate::shared::step::RECHECK_INTERVAL;
 const RENEWALS_PER_LEASE: u32 = 10;
 /// The pause after an update. Each one can write the bitmap of all keys, so results have to share them.
 const UPDATE_PAUSE: Duration = Duration::from_millis(10);
-const INITIAL_BACKOFF: Duration = Duration::from_millis(20);
-const MAX_BACKOFF: Duration = Duration::from_millis(500);
 
 /// The calls that a session leaves running when it releases its shard.
 #[derive(Debug)]
@@ -108,7 +106,7 @@ impl Handoff {
             state: State::Idle,
             renew_at: Duration::ZERO,
             check_at: Duration::ZERO,
-            backoff: Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF),
+            backoff: REQUEST_BACKOFF,
             end: SessionEnd::Drained,
         }
     }

@@ -11,7 +11,7 @@ use rsc_protocol::envelope;
 use rsc_protocol::monitoring::EntryId;
 
 use super::claim::{self, Claim, KeyRead, PendingScan, Selection};
-use super::context::Context;
+use super::context::{Context, REQUEST_BACKOFF};
 use super::fence_entry::Comparison;
 use super::first_pass::FirstPass;
 use super::lookup::{Conclusion, Lookup};
@@ -31,8 +31,6 @@ use crate::schedule::{ReadPlan, Slot};
 use crate::shared::idle;
 use crate::shared::step::RECHECK_INTERVAL;
 
-const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
-const MAX_BACKOFF: Duration = Duration::from_secs(2);
 /// An idle shard that is not being watched is polled at an interval that grows within this range.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -157,7 +155,7 @@ impl Reader {
             sweep: PendingSweep::new(context),
             has_just_swept: false,
             retained: RetainedWatch::new(),
-            backoff: Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF),
+            backoff: REQUEST_BACKOFF,
             poll_interval: Backoff::new(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL),
             batch_size: 1,
             growth: 4,

@@ -12,7 +12,7 @@ use rsc_protocol::key_requests::{BacklogRequest, Disposal, KeyRequest};
 use rsc_protocol::monitoring::EntryId;
 
 use super::claim::Claim;
-use super::context::Context;
+use super::context::{Context, REQUEST_BACKOFF};
 use super::dead_letters::{DeadLetterWrite, WriteProgress};
 use crate::interface::error::RequestError;
 use crate::interface::notice::{Notice, Work};
@@ -26,8 +26,6 @@ use crate::shared::overdraft::Overdraft;
 /// The most bytes of messages in a batch, unless it has only one. Redis stores a batch with one script, and
 /// Lua cannot unpack the fields of a much larger message.
 pub(super) const MAX_BATCH_BYTES: usize = 256 * 1_024;
-const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
-const MAX_BACKOFF: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub(super) struct Skipper {
@@ -62,8 +60,7 @@ struct Pace {
 
 impl Pace {
     fn new() -> Self {
-        let backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
-        Pace { overdraft: Overdraft::default(), backoff, resume_at: Duration::ZERO }
+        Pace { overdraft: Overdraft::default(), backoff: REQUEST_BACKOFF, resume_at: Duration::ZERO }
     }
 }
 

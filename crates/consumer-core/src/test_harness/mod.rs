@@ -135,6 +135,8 @@ pub struct Service {
     pub options: Options,
     pub now: Duration,
     pub(crate) round_trip: Duration,
+    /// Until this time, every request fails because Redis is unreachable.
+    pub(crate) outage_ends_at: Duration,
     /// In order of publication. The position of a message here is its number.
     pub messages: Vec<Message>,
     /// The starts of each message's calls.
@@ -165,6 +167,7 @@ impl Service {
             options,
             now: Duration::ZERO,
             round_trip: ROUND_TRIP,
+            outage_ends_at: Duration::ZERO,
             starts: vec![Vec::new(); messages.len()],
             messages,
             shards,
@@ -355,6 +358,10 @@ impl Service {
                 return self.schedule(Duration::ZERO, other, Step::Tell(Event::Tick));
             }
             Action::RunCallback(session, _) => (Duration::ZERO, Step::Tell(Event::CallbackEnded(session))),
+            Action::Send(id, _) if self.now < self.outage_ends_at => {
+                let error = RequestError::new(RequestErrorKind::NotSent, "connection refused");
+                (self.round_trip, Step::Tell(Event::Answered(id, Err(error))))
+            }
             Action::Send(id, request) => {
                 let shard = &mut self.shards[consumer.sessions[&id.session]];
                 let Some((delay, reply)) = shard.answer(&request, &consumer.name, self.now) else { return };

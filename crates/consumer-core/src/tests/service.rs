@@ -3,12 +3,14 @@
 //! | Module | Responsibility |
 //! | --- | --- |
 //! | `retries`, `crashes` | Test when a message is retried, and when it is dead-lettered |
+//! | `outages` | Tests how soon a consumer goes on after Redis has been unreachable |
 //! | `requests` | Tests the requests of operators beside deploys and handlers that hang |
 //! | `key_batches` | Tests batches per key through deploys, declines and failures |
 //! | `simulation` | Tests with thousands of keys |
 
 mod crashes;
 mod key_batches;
+mod outages;
 mod requests;
 mod retries;
 mod simulation;
