@@ -41,8 +41,8 @@ fn parked_message_is_retried_within_a_second_after_an_outage() {
 }
 
 #[test]
-fn finished_message_is_acknowledged_within_a_second_after_an_outage() {
+fn finished_message_is_acknowledged_within_600_ms_after_an_outage() {
     let ends_during_outage = Message::healthy(KEY, 3 * SECOND);
     let recovery = longest_recovery(&[ends_during_outage], |service| service.is_finished(KEY));
-    assert!(recovery < SECOND, "{recovery:?}");
+    assert!(recovery < 600 * MILLISECOND, "{recovery:?}");
 }
