@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use rsc_group_core::{Group, HoldCause, Migration, RawFields, Settings, Termination, encode_snapshot, load};
-use rsc_protocol::GroupKey;
 use rsc_protocol::keys::Keys;
 use rsc_protocol::resize::{MigrationState, Retire};
+use rsc_protocol::{GroupKey, RevokingState};
 use rsc_testkit::RedisServer;
 use serde_json::{Value, json};
 
@@ -50,6 +50,8 @@ fn check_has_fields(written: &Value, stored: &Value, path: &str) {
 pub(super) async fn check_groups(redis: &RedisServer) {
     check_orders(redis).await;
     check_fleet(redis).await;
+    check_rollbacks(redis).await;
+    check_replaced_resize(redis).await;
 
     let archive = load_whole(redis, "archive", "search").await;
     let resize = only_migration(&archive);
@@ -61,6 +63,10 @@ pub(super) async fn check_groups(redis: &RedisServer) {
     let held_keys = json!([{"epoch": ordering.earlier_layouts[0].epoch, "keyHashes": "4zf4vw=="}]);
     assert_eq!(json!(ordering.key_watermark), json!({"epoch": ordering.layout.epoch, "heldKeys": held_keys}));
 
+    // The member of the deleted group may read for the rest of its lease of 5 min.
+    let recreated = load_whole(redis, "recreated", "recreated").await;
+    assert!(recreated.grants_from.unwrap() > recreated.created_at.plus(240_000));
+
     for stream in ["clicks", "refunds", "jobs", "redriven", "purged", "damaged"] {
         assert_eq!(load_whole(redis, stream, stream).await.shard_count, 1, "{stream}");
     }
@@ -69,6 +75,57 @@ pub(super) async fn check_groups(redis: &RedisServer) {
 fn only_migration(group: &Group) -> &Migration {
     assert_eq!(group.migrations.len(), 1, "{group:?}");
     group.migrations.values().next().unwrap()
+}
+
+/// Returns the ended and the running migration of a group that has one of each.
+fn ended_and_running(group: &Group) -> (&Migration, &Migration) {
+    let mut migrations: Vec<&Migration> = group.migrations.values().collect();
+    migrations.sort_by_key(|migration| migration.created_at);
+    let [ended, running] = migrations[..] else { panic!("{migrations:?}") };
+    assert_eq!(group.active_resharding_id.as_ref(), Some(&running.resharding_id));
+    (ended, running)
+}
+
+async fn check_rollbacks(redis: &RedisServer) {
+    let returns = load_whole(redis, "returns", "returns").await;
+    let (ended, running) = ended_and_running(&returns);
+    assert_eq!((ended.state, running.state), (MigrationState::RolledBack, MigrationState::RollingBack));
+    assert_eq!(ended.retired, (1..2).into());
+    assert_eq!(running.draining, Some((1..2).into()));
+    assert_eq!(returns.ordering.layout, running.layouts.rollback);
+    for migration in [ended, running] {
+        assert!(migration.count_restored);
+        assert_eq!(json!(migration.deprecated_after), "2020-01-01T01:00:00.000Z");
+        assert_eq!(migration.rollback.as_ref().unwrap().reason, "upgrade test");
+    }
+}
+
+async fn check_replaced_resize(redis: &RedisServer) {
+    let reviews = load_whole(redis, "reviews", "reviews").await;
+    let (replaced, running) = ended_and_running(&reviews);
+    assert_eq!(replaced.replaced_by.as_ref(), Some(&running.resharding_id));
+    assert_eq!((running.from_shard_count, running.to_shard_count), (2, 1));
+    assert_eq!(running.draining, Some((1..3).into()));
+}
+
+/// Checks a correction that an unknown member has started during a handoff. A restore starts one of its own.
+pub(super) async fn check_correction(redis: &RedisServer) {
+    let payments = load_whole(redis, "payments", "payments").await;
+    let correction = payments.metadata_correction.as_ref().unwrap();
+    assert_eq!(correction.target_metadata_version, payments.metadata_version);
+    assert_eq!(correction.observed_metadata_version.0, 900);
+    assert_eq!(correction.parties_with_holds[0].member_id, "ahead");
+    assert_eq!(payments.correction_initiators[0].member_id, "ahead");
+    assert_eq!(payments.correction_penalty_until, Some(correction.requested_at.plus(600_000)));
+    let [hold] = &payments.holds[..] else { panic!("{:?}", payments.holds) };
+    assert_eq!((hold.shard_index, hold.cause), (1, HoldCause::LostWrites));
+
+    let owner = &payments.members["owner"];
+    assert_eq!(owner.current, (0..1).into());
+    assert!(owner.granted[&1].revoked && owner.rebalance_deadline_at.is_some());
+    assert_eq!((owner.revoking[&1].state, owner.revoking[&1].in_flight), (RevokingState::Draining, 3));
+    assert_eq!(owner.lease.shard_progress[0].pending_count, 7);
+    assert_eq!(payments.members["restarted"].superseded[0].instance_id, "first");
 }
 
 async fn check_orders(redis: &RedisServer) {

@@ -3,6 +3,8 @@
 //! Each folder of `releases` has a Redis snapshot and a backup of the same state, which that release's
 //! `rsc` has written. `scripts/upgrade-snapshot` adds a folder, and says what each stream is for. The
 //! files never change, so a test that fails here has found data that users can no longer open.
+//!
+//! No test opens a receipt, because only the process that has written one ever reads it.
 
 mod backup;
 mod metadata;

@@ -1,7 +1,9 @@
 //! A release's snapshot opens with all its values, and the current code finishes the work in it.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::ops::Range;
+use std::path::Path;
 
 use rsc_protocol::GroupKey;
 use rsc_protocol::streams::DeadLetterList;
@@ -9,7 +11,7 @@ use rsc_testkit::{Api, ChildGuard, Cli, RedisServer, Stream, rsc_path, wait_unti
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use super::metadata::{check_groups, load_whole};
+use super::metadata::{check_correction, check_groups, load_whole};
 use super::{check_retention_and_history, load_snapshot, releases, run, start_coordinator};
 use crate::upgrade::{SequencesByKey, parse_log, sequences_by_key};
 
@@ -22,9 +24,14 @@ const LATER_BATCHES: Range<u32> = 100..300;
 
 /// Returns the messages that the groups of `orders` have yet to handle, after `key-0`'s messages of the first batch.
 fn unfinished_messages() -> SequencesByKey {
+    by_key(FIRST_BATCH.filter(|sequence| sequence.is_multiple_of(KEYS)).chain(LATER_BATCHES), KEYS)
+}
+
+/// Gives each message the key that `rsc produce --keys` gives it.
+fn by_key(sequences: impl Iterator<Item = u32>, keys: u32) -> SequencesByKey {
     let mut messages = SequencesByKey::new();
-    for sequence in FIRST_BATCH.filter(|sequence| sequence.is_multiple_of(KEYS)).chain(LATER_BATCHES) {
-        messages.entry(format!("key-{}", sequence % KEYS)).or_default().push(sequence);
+    for sequence in sequences {
+        messages.entry(format!("key-{}", sequence % keys)).or_default().push(sequence);
     }
     messages
 }
@@ -63,10 +70,18 @@ async fn check_transient_state(redis: &RedisServer) {
     let mut assigned: Vec<u32> = fleet.targets.values().flat_map(|shards| shards.iter()).collect();
     assigned.sort_unstable();
     assert_eq!(assigned, [1, 2]);
+    check_correction(redis).await;
 
     assert_eq!(redis.query::<String>(&["GET", "redis-stream:coord:deployment"]), "snapshot");
     assert!(redis.query::<bool>(&["HEXISTS", "orders:fence:{orders:0}", "fullAt"]));
     assert!(redis.query::<bool>(&["HEXISTS", JOBS_FENCE, "retained:jobs"]));
+}
+
+fn check_stream_index(redis: &RedisServer, release: &Path) {
+    let has_index = !["0.9.0", "0.10.0"].iter().any(|version| release.ends_with(version));
+    let expected: &[&str] = if has_index { &["billing", "mail"] } else { &[] };
+    let names: BTreeSet<String> = redis.query(&["SMEMBERS", "redis-stream:coord:{orders}:index"]);
+    assert_eq!(Vec::from_iter(names), expected);
 }
 
 async fn check_audit_log(cli: &Cli) {
@@ -135,6 +150,14 @@ async fn finish_tickets(cli: &Cli) {
     assert_eq!(handled, [held, sequences("key-1", &[11, 13, 15, 17, 19])].into());
 }
 
+/// Handles all messages of a stream in the order of their keys, which lets its migration end with one shard.
+async fn finish_migration(api: &Api, cli: &Cli, stream: &str, keys: u32, messages: u32) {
+    let expected = by_key(0..messages, keys);
+    assert_eq!(sequences_by_key(&consume(cli, stream, stream, messages as usize).await, "handled"), expected);
+    let groups = vec![GroupKey::new(stream, stream).unwrap()];
+    Stream { api: api.clone(), prefix: stream.to_owned(), groups }.settle_at(1).await;
+}
+
 /// The next consumer follows the request to skip the backlog of `key-0`, but handles its later messages.
 async fn finish_refunds(api: &Api, cli: &Cli, redis: &RedisServer) {
     redis.exec(&["XADD", "refunds:0", "*", "rsc-key", FAILING_KEY, "sequence", "10"]);
@@ -175,6 +198,7 @@ async fn snapshot_of_every_release_opens_whole_and_its_work_goes_on() {
         let (redis, _directory) = load_snapshot(&release);
         check_groups(&redis).await;
         check_transient_state(&redis).await;
+        check_stream_index(&redis, &release);
 
         let (daemon, cli) = start_coordinator(&redis);
         let api = daemon.api();
@@ -186,6 +210,8 @@ async fn snapshot_of_every_release_opens_whole_and_its_work_goes_on() {
         tokio::join!(
             finish_orders(&api, &cli),
             finish_tickets(&cli),
+            finish_migration(&api, &cli, "returns", 4, 60),
+            finish_migration(&api, &cli, "reviews", 20, 100),
             finish_refunds(&api, &cli, &redis),
             finish_jobs(&cli, &redis),
             finish_operations(&cli, &redis),
