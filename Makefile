@@ -92,7 +92,7 @@ delivery: redis ## Account for every message through crashes and random operatio
 	MESSAGES=$(MESSAGES) ROUNDS=$(ROUNDS) $(CARGO) test --locked --release --test system -- \
 	  --ignored --nocapture --test-threads 1 delivery::crashes::long_run delivery::operations::long_run
 
-PREVIOUS_RELEASE ?= 9e328e61
+PREVIOUS_RELEASE ?= 81d41ea4
 upgrade-test: redis ## Upgrade the previous release under faults, and roll it back; needs the Git history (TEST_SEED)
 	previous=$$(BENCH_PROFILE=release scripts/build-clients $(PREVIOUS_RELEASE)); \
 	  RSC_TEST_PREVIOUS_BINARY=$$previous/rsc $(CARGO) test --locked --workspace --test system -- \
