@@ -167,6 +167,13 @@ impl RedisClient {
         self.cached_masters().iter().filter_map(|(_, node)| node.replica_warning()).collect()
     }
 
+    /// Returns the names of the watched masters that have had in-sync replicas, and have none now.
+    pub fn masters_without_replicas(&self) -> Vec<String> {
+        let masters = self.cached_masters();
+        let unprotected = masters.iter().filter(|(_, node)| node.has_lost_replicas());
+        unprotected.map(|(_, node)| node.target.to_string()).collect()
+    }
+
     /// Returns each known master with one of its cluster slots.
     fn cached_masters(&self) -> Vec<(u16, Arc<Node>)> {
         match self {

@@ -119,6 +119,10 @@ impl Node {
         self.rounds.watch.warning(self.target.to_string())
     }
 
+    pub(crate) fn has_lost_replicas(&self) -> bool {
+        self.rounds.watch.has_lost_replicas()
+    }
+
     fn thread_local_connection(&self, local_runtime: LocalRuntime) -> Arc<Connection> {
         let mut thread_local = self.thread_local.lock();
         let create = || {

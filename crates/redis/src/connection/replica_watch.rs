@@ -279,6 +279,12 @@ impl ReplicaWatch {
         })
     }
 
+    /// Returns whether the master has had in-sync replicas, and has none now.
+    pub(super) fn has_lost_replicas(&self) -> bool {
+        let state = self.state.lock();
+        state.required() == 0 && (state.has_backlog || state.has_had_members)
+    }
+
     /// Returns why writes to the master, whose name is `node`, are less safe than its replicas suggest.
     pub(super) fn warning(&self, node: String) -> Option<ReplicaWarning> {
         let state = self.state.lock();
