@@ -33,6 +33,7 @@ jobs:
           - long-tests
           - properties
           - chaos
+          - chaos CHAOS_WAIT_REPLICAS=0
           - delivery
           - failover
           - parking

@@ -141,7 +141,7 @@ impl FaultInjector {
             if failovers < plan.failovers {
                 let fault =
                     if failovers == 0 { FAILOVERS[0] } else { *FAILOVERS.choose(&mut self.rng).unwrap() };
-                self.fail_over(fault).await;
+                self.fail_over(fault, plan).await;
                 self.pause_or_recover().await;
             }
         }
@@ -347,7 +347,7 @@ impl FaultInjector {
         self.redis(RedisSentinel::wait_until_healthy).await;
     }
 
-    async fn fail_over(&mut self, fault: Fault) {
+    async fn fail_over(&mut self, fault: Fault, plan: &Plan) {
         self.wait_for_redis().await;
         let master = self.redis(RedisSentinel::master).await;
         if fault == Fault::MasterKilledWritesLost {
@@ -363,9 +363,12 @@ impl FaultInjector {
             if self.rng.random_bool(0.5) {
                 self.kill_client(Fault::ClientRestarted);
             }
-            self.wait_for_acks().await;
-            // Long enough for shards to be handed over.
-            let time = self.ms(0..2_500);
+            if plan.allows_loss() {
+                self.wait_for_acks().await;
+            }
+            // Long enough for shards to be handed over. After three seconds, the defaults would let
+            // the master go on alone, and its crash may then lose writes.
+            let time = self.ms(if plan.allows_loss() { 0..2_500 } else { 500..2_000 });
             sleep(time).await;
         }
         self.log_fault(fault);

@@ -91,16 +91,26 @@ async fn run(plan: &Plan, report: Option<&Path>) {
         "coordinators logged fatal errors: see the report"
     );
     assert!(verdict.acknowledged > 0 && verdict.grants > 0 && !observations.intervals.is_empty());
-    if plan.wait_replicas == 0 {
+    if plan.allows_loss() {
         // A run without lost writes would not test recovery.
         assert!(!verdict.lost.is_empty(), "no acknowledged transition was lost");
         assert!(!verdict.history.corrections.is_empty(), "no metadata correction started");
+    } else {
+        // Members may see a version that no replica has, but they get no shard with it.
+        let lost_grants: Vec<_> = verdict.lost.iter().filter(|lost| lost.ack.grants > 0).collect();
+        assert!(lost_grants.is_empty(), "grants were lost: {lost_grants:?}");
+        assert!(verdict.overlaps.is_empty(), "shards had two readers: {:?}", verdict.overlaps);
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn short_run_has_no_violations() {
-    run(&Plan::short(), None).await;
+async fn short_run_with_the_defaults_loses_no_grant() {
+    run(&Plan::short(None), None).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn short_run_that_loses_writes_has_no_violations() {
+    run(&Plan::short(Some(0)), None).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

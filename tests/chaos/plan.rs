@@ -13,8 +13,8 @@ pub(crate) struct Plan {
     pub(crate) kills: usize,
     pub(crate) failovers: usize,
     pub(crate) time_limit: Duration,
-    /// The `redis.wait-replicas` setting. With 0, a failover can lose acknowledged writes.
-    pub(crate) wait_replicas: usize,
+    /// The `redis.wait-replicas` setting, if it is set. With 0, a failover can lose acknowledged writes.
+    pub(crate) wait_replicas: Option<usize>,
 }
 
 pub(crate) const LEASE: Duration = Duration::from_millis(3_000);
@@ -27,23 +27,27 @@ pub(crate) const SHARDS: u32 = 24;
 
 impl Plan {
     /// A short run: half a minute.
-    pub(crate) fn short() -> Self {
+    pub(crate) fn short(wait_replicas: Option<usize>) -> Self {
         let plan =
-            Plan { seed: 0, kills: 4, failovers: 1, time_limit: Duration::from_secs(150), wait_replicas: 0 };
+            Plan { seed: 0, kills: 4, failovers: 1, time_limit: Duration::from_secs(150), wait_replicas };
         Plan { seed: variable("CHAOS_SEED").unwrap_or_else(rand::random), ..plan }
     }
 
     /// The long run, configured by `CHAOS_SEED`, `CHAOS_KILLS`, `CHAOS_FAILOVERS`, `CHAOS_SECONDS`
     /// (the time limit) and `CHAOS_WAIT_REPLICAS`.
     pub(crate) fn long() -> Self {
-        let plan = Plan::short();
+        let plan = Plan::short(variable("CHAOS_WAIT_REPLICAS"));
         Plan {
             kills: variable("CHAOS_KILLS").unwrap_or(100),
             failovers: variable("CHAOS_FAILOVERS").unwrap_or(50),
             time_limit: Duration::from_secs(variable("CHAOS_SECONDS").unwrap_or(2_400)),
-            wait_replicas: variable("CHAOS_WAIT_REPLICAS").unwrap_or(0),
             ..plan
         }
+    }
+
+    /// Returns whether writes are acknowledged without a replica.
+    pub(crate) fn allows_loss(&self) -> bool {
+        self.wait_replicas == Some(0)
     }
 }
 

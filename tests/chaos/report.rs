@@ -46,7 +46,7 @@ fn head(text: &mut String, outcome: &Outcome<'_>) {
          | | |\n| --- | --- |\n\
          | processes killed | {} |\n| processes paused | {} |\n| clients killed | {} |\n| failovers | {} |\n",
         plan.seed,
-        plan.wait_replicas,
+        plan.wait_replicas.map_or_else(|| "not set".to_owned(), |minimum| minimum.to_string()),
         elapsed.as_secs_f64(),
         fault_log.kills,
         fault_log.pauses,

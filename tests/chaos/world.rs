@@ -33,7 +33,7 @@ pub(crate) struct World {
     pub(crate) clients: Clients,
     pub(crate) log: Log,
     routes: LoadBalancer,
-    wait_replicas: usize,
+    wait_replicas: Option<usize>,
     slots: Mutex<Vec<DaemonSlot>>,
     pub(crate) fatal_log_lines: Mutex<Vec<String>>,
     /// Counts of the coordinators' warnings and errors, by message.
@@ -168,18 +168,21 @@ impl World {
     }
 }
 
-async fn start_daemon(redis: &Arc<RedisSentinel>, wait_replicas: usize) -> Daemon {
+async fn start_daemon(redis: &Arc<RedisSentinel>, wait_replicas: Option<usize>) -> Daemon {
     let ms = |time: Duration| format!("{}ms", time.as_millis());
     let builder = Daemon::builder(&["--redis-mode", "sentinel"])
         .lease(u64::try_from(LEASE.as_millis()).unwrap(), u64::try_from(LEASE.as_millis()).unwrap() * 2)
         .set("telemetry", "log-filter", "info")
         .set("redis", "urls", &redis.sentinel_urls().join(","))
         .set("redis", "sentinel-master", redis.name())
-        .set("redis", "wait-replicas", &wait_replicas.to_string())
         // Ensures a response within a third of the lease while Redis hangs.
         .set("redis", "command-timeout", &ms(LEASE / 9))
         .set("coordination", "heartbeat-interval", &ms(HEARTBEAT))
         .set("coordination", "mutex-ttl", &ms(MUTEX_TTL))
         .set("coordination", "mutex-acquire-timeout", &ms(MUTEX_TTL));
+    let builder = match wait_replicas {
+        Some(minimum) => builder.set("redis", "wait-replicas", &minimum.to_string()),
+        None => builder,
+    };
     spawn_blocking(|| builder.start()).await.unwrap()
 }
