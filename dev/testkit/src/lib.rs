@@ -7,7 +7,7 @@
 //! | `wait`, `seed`, `fuzz` | Polling with a deadline; random and fuzzer input |
 //! | `os` | Child processes, ports, shifted clocks and slow DNS |
 //! | `proxy` | [`Proxy`], which injects network faults |
-//! | `redis` | [`RedisServer`], [`RedisCluster`] and [`RedisSentinel`] |
+//! | `redis` | [`RedisServer`], [`RedisCluster`], [`RedisSentinel`] and [`Haproxy`] |
 //! | `http` | [`Api`] and other clients of the HTTP API |
 //! | `rsc` | The `rsc` binary: [`Daemon`], [`Cli`] and [`Tool`] |
 //! | `checks` | Checkers for exclusive ownership, delivery and metadata history |
@@ -51,6 +51,8 @@ pub use crate::os::ports::free_port;
 pub use crate::os::preload::slow_dns_library;
 pub use crate::proxy::{Hook, Interception, Proxy};
 pub use crate::redis::cluster::{Announced, ClusterSettings, RedisCluster};
+pub use crate::redis::haproxy::{Balance, Haproxy};
+pub use crate::redis::replica::ReplicationLink;
 pub use crate::redis::sentinel::{RedisSentinel, SentinelSettings};
 pub use crate::redis::server::RedisServer;
 pub use crate::redis::slot_move::SlotMove;

@@ -25,7 +25,7 @@ impl Trial {
         let directory = TempDir::new().unwrap();
         let production = Production::start(directory.path()).await;
         production.operate(&["create", STREAM, LATER_GROUP]);
-        let live = Deliveries::consume(|| production.consumer(), GROUP, 2).await;
+        let live = Deliveries::consume(|_| production.consumer(), GROUP, 2).await;
         live.wait_until_balanced().await;
         wait_for("the doctor has no complaint", || production.doctor());
         let publisher = Publisher::start(&production.producer().await);
@@ -74,7 +74,7 @@ impl Trial {
         let outcomes = self.publisher.stop().await;
         let tokens_by_shard = self.live.tokens_by_shard();
         println!("{}; fencing tokens {tokens_by_shard:?}", outcomes.summary());
-        let later = Deliveries::consume(|| self.production.consumer(), LATER_GROUP, 1).await;
+        let later = Deliveries::consume(|_| self.production.consumer(), LATER_GROUP, 1).await;
         outcomes.check_once_each(&later.finish(&outcomes).await);
         outcomes.check_once_each(&self.live.finish(&outcomes).await);
         Report { outcomes, tokens_by_shard }

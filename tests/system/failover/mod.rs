@@ -1,5 +1,5 @@
-//! Accounts for every message through real failovers: with Sentinel, on a cluster and behind one
-//! address.
+//! Accounts for every message through real failovers: with Sentinel, on a cluster, behind a
+//! provider's address and behind HAProxy.
 //!
 //! `make failover` runs the ignored tests on Redis 8.8 and Valkey. Redis 7.0 is not enough: its
 //! `WAIT` also covers the writes of other connections, which hides a retry that writes nothing.
@@ -7,24 +7,22 @@
 mod defaults;
 mod in_sync;
 mod maintenance;
+mod rare_publishers;
 mod servers;
 mod slow_replica;
 mod traffic;
+mod workload;
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use redis::streams::StreamPendingReply;
 use rsc_client::consumer::{Consumer, ConsumerBuilder};
-use rsc_client::producer::Producer;
-use rsc_testkit::{Daemon, RedisServer, Stream, wait_until};
-use serde_json::json;
-use tokio::task::spawn_blocking;
+use rsc_testkit::{Daemon, RedisServer, wait_until};
 
 use self::servers::{Fault, Servers};
-use self::traffic::{Deliveries, Publisher};
+use self::traffic::Publisher;
+use self::workload::{SHARDS, Workload};
 
-const SHARDS: u32 = 4;
 const RESIZED_SHARDS: u32 = 7;
 
 /// Whether a resize is accepted just before the fault.
@@ -48,56 +46,29 @@ async fn wait_until_none_pending(redis: &RedisServer) {
 
 /// Injects `fault` under load, and checks what a running group and a later one receive.
 async fn run(servers: Servers, wait_replicas: Option<u32>, fault: Fault, resize: Resize) {
-    let servers = Arc::new(servers);
-    let builder = match wait_replicas {
-        Some(minimum) => servers.daemon().set("redis", "wait-replicas", &minimum.to_string()),
-        None => servers.daemon(),
-    };
-    let daemon = builder
-        .set("telemetry", "log-filter", "info")
-        // Only these differ from the defaults, so that a resize takes seconds.
-        .set("producer", "routing-cache-ttl", "4s")
-        .set("producer", "publish-margin", "1s")
-        .start();
-    let stream = Stream::create(&daemon.api(), "orders", SHARDS, &["live"]).await;
-    let consumer =
-        || Consumer::builder().coordinator(daemon.url()).redis(servers.settings()).stream("orders");
-    let live = Deliveries::consume(consumer, "live", 2).await;
-    let producer = Producer::builder().coordinator(daemon.url()).redis(servers.settings());
-    let publisher = Publisher::start(&producer.stream("orders").group("live").start().await.unwrap());
+    let workload = Workload::start(servers, wait_replicas).await;
+    let publisher = Publisher::start(&workload.producer().await);
     publisher.wait_for_every_key().await;
 
     if resize == Resize::Yes {
-        stream.scale(RESIZED_SHARDS.into()).await;
+        workload.stream.scale(RESIZED_SHARDS.into()).await;
     }
-    let faulty = Arc::clone(&servers);
-    spawn_blocking(move || faulty.inject(fault)).await.unwrap();
+    workload.inject(fault).await;
+    let loses_replicas = matches!(fault, Fault::ReplicaDies | Fault::ReplicaFreezes);
+    if !loses_replicas {
+        workload.wait_until_repaired().await;
+    }
     publisher.wait_for_every_key().await;
-    stream.settle_at(if resize == Resize::Yes { RESIZED_SHARDS } else { SHARDS }).await;
+    workload.stream.settle_at(if resize == Resize::Yes { RESIZED_SHARDS } else { SHARDS }).await;
     publisher.wait_for_every_key().await;
     let outcomes = publisher.stop().await;
-    if matches!(fault, Fault::ReplicaDies | Fault::ReplicaFreezes) {
+    if loses_replicas {
         assert_eq!(outcomes.failed(), 0, "{}", outcomes.summary());
-        let health = daemon.api().get("/coord/v1/monitoring/health").await.success();
+        let health = workload.daemon().api().get("/coord/v1/monitoring/health").await.success();
         let warning = &health["store"]["replicaWarnings"][0]["message"];
         assert!(warning.as_str().is_some_and(|message| message.contains("have no replica")), "{health}");
     }
-
-    // The running group may have handled a message that the new master lacks.
-    let body = json!({"requestedBy": "test", "startPosition": "earliest"});
-    let path = "/coord/v1/streams/orders/groups/later";
-    // A correction refuses the request, and one that failed may have created the group all the same.
-    wait_until("the later group exists", async || {
-        daemon.api().post(path, &body).await;
-        daemon.api().get(path).await.status.is_success()
-    })
-    .await;
-    let later = Deliveries::consume(consumer, "later", 1).await;
-    let stored = later.finish(&outcomes).await;
-    let handled = live.finish(&outcomes).await;
-    println!("{}; {} stored, {} handled", outcomes.summary(), stored.len(), handled.len());
-    outcomes.check_once_each(&stored);
-    outcomes.check_handled(&handled);
+    workload.check(&outcomes).await;
 }
 
 /// How long the replicas miss writes before the master is replaced.
@@ -117,6 +88,7 @@ macro_rules! cases {
 cases! {
     default_pair_forced: sentinel_pair, None, Forced, No;
     default_one_address_promotion: one_address, None, Forced, No;
+    default_haproxy_round_robin_forced: haproxy_round_robin, None, Forced, No;
     #[ignore = "make failover"] default_sentinel_forced: sentinel, None, Forced, No;
     #[ignore = "make failover"] default_sentinel_forced_during_resize: sentinel, None, Forced, Yes;
     #[ignore = "make failover"] default_sentinel_partition: sentinel, None, Partition, No;
@@ -131,6 +103,15 @@ cases! {
     #[ignore = "make failover"] default_cluster_replica_dies: cluster, None, ReplicaDies, No;
     #[ignore = "make failover"] default_one_address_replicas_die: one_address, None, ReplicaDies, No;
     #[ignore = "make failover"] default_one_address_replicas_freeze: one_address, None, ReplicaFreezes, No;
+    #[ignore = "make failover"] default_sentinel_restart_during_promotion: sentinel, None, RestartDuringPromotion, No;
+    #[ignore = "make failover"] default_sentinel_late_favourite: sentinel, None, CrashWithLateFavourite, No;
+    #[ignore = "make failover"] sentinel_late_favourite: sentinel, Some(1), CrashWithLateFavourite, No;
+    #[ignore = "make failover"] default_cluster_partial_partition: cuttable_cluster, None, PartialPartition, No;
+    #[ignore = "make failover"] default_haproxy_first_forced: haproxy_first, None, Forced, No;
+    #[ignore = "make failover"] default_haproxy_round_robin_restart_during_promotion: haproxy_round_robin, None, RestartDuringPromotion, No;
+    #[ignore = "make failover"] default_haproxy_first_restart_during_promotion: haproxy_first, None, RestartDuringPromotion, No;
+    #[ignore = "make failover"] default_haproxy_round_robin_freeze: haproxy_round_robin, None, FreezeUntilReplaced, No;
+    #[ignore = "make failover"] default_haproxy_first_freeze: haproxy_first, None, FreezeUntilReplaced, No;
     #[ignore = "make failover"] one_address_promotion: one_address, Some(1), Forced, No;
     sentinel_crash_during_resize: sentinel, Some(2), Crash, Yes;
     #[ignore = "make failover"] sentinel_crash: sentinel, Some(2), Crash, No;

@@ -2,12 +2,12 @@
 
 use std::process::Command;
 use std::thread::sleep;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use rsc_client::{ConnectionSettings, RedisMode};
 use rsc_testkit::{
-    Daemon, DaemonBuilder, Proxy, RedisCluster, RedisSentinel, RedisServer, SentinelSettings,
-    wait_until_blocking,
+    Balance, ClusterSettings, Daemon, DaemonBuilder, Haproxy, Proxy, RedisCluster, RedisSentinel,
+    RedisServer, ReplicationLink, SentinelSettings, wait_until_blocking,
 };
 
 use super::REPLICA_LAG;
@@ -16,6 +16,12 @@ const RUNBOOK: &str = include_str!("../../../docs/runbooks/redis-maintenance.md"
 
 /// On a cluster, the master of this shard fails.
 const SHARD_KEY: &str = "orders:0";
+
+/// How far behind the replica is that the sentinels prefer.
+const FAVOURITE_LAG: Duration = Duration::from_secs(4);
+
+/// Lets a slow promotion complete. A tied election is repeated after twice this time.
+const PATIENT_FAILOVER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How the master is replaced, or how it loses its replicas.
 #[derive(Clone, Copy, Debug)]
@@ -30,6 +36,14 @@ pub(super) enum Fault {
     Partition,
     /// The master dies a second after its replicas have lost their connections to it.
     CrashAfterLinkBreak,
+    /// The master dies, and is back with its append-only file before the sentinels announce its successor.
+    RestartDuringPromotion,
+    /// The master stops responding, and wakes as a master when it has been replaced.
+    FreezeUntilReplaced,
+    /// The master dies after the replica with the best `replica-priority` has been late for a while.
+    CrashWithLateFavourite,
+    /// A cluster's master loses its replica and the other masters, but still reaches their replicas.
+    PartialPartition,
     /// The master stays, and its replicas are killed.
     ReplicaDies,
     /// The master stays, and its replicas stop responding on open connections.
@@ -40,6 +54,8 @@ pub(super) enum Servers {
     Sentinel(RedisSentinel),
     Cluster(RedisCluster),
     OneAddress(Box<OneAddress>),
+    /// The clients know only the proxy, and the sentinels replace the master behind it.
+    Haproxy(Haproxy, RedisSentinel),
 }
 
 /// A master and two replicas behind an address that follows the master, as at a provider.
@@ -51,21 +67,36 @@ pub(super) struct OneAddress {
 
 impl Servers {
     pub(super) fn sentinel() -> Self {
-        Self::sentinel_with(2)
+        Servers::Sentinel(start_sentinels(2))
     }
 
     pub(super) fn sentinel_pair() -> Self {
-        Self::sentinel_with(1)
+        Servers::Sentinel(start_sentinels(1))
     }
 
-    fn sentinel_with(replicas: usize) -> Self {
-        // Long enough that a busy machine causes no failover of its own.
-        let settings = SentinelSettings { replicas, down_after_ms: 3_000, ..SentinelSettings::default() };
-        Servers::Sentinel(RedisSentinel::start_with(settings))
+    pub(super) fn haproxy_round_robin() -> Self {
+        Self::haproxy(Balance::RoundRobin)
+    }
+
+    pub(super) fn haproxy_first() -> Self {
+        Self::haproxy(Balance::First)
+    }
+
+    fn haproxy(balance: Balance) -> Self {
+        let redis = start_sentinels(2);
+        Servers::Haproxy(Haproxy::start(&redis, balance), redis)
     }
 
     pub(super) fn cluster() -> Self {
         Servers::Cluster(RedisCluster::start())
+    }
+
+    /// A cluster for [`Fault::PartialPartition`], whose election takes longer than a lost replica
+    /// stays required.
+    pub(super) fn cuttable_cluster() -> Self {
+        let arguments = ["--cluster-node-timeout", "8000"].map(str::to_owned).to_vec();
+        let settings = ClusterSettings { arguments, has_cuttable_bus: true, ..ClusterSettings::default() };
+        Servers::Cluster(RedisCluster::start_with(settings))
     }
 
     pub(super) fn one_address() -> Self {
@@ -81,7 +112,7 @@ impl Servers {
                 Daemon::builder(&["--redis-mode", "sentinel"]).set("redis", "sentinel-master", redis.name())
             }
             Servers::Cluster(_) => Daemon::builder(&["--redis-mode", "cluster"]),
-            Servers::OneAddress(_) => Daemon::builder(&[]),
+            Servers::OneAddress(_) | Servers::Haproxy(..) => Daemon::builder(&[]),
         };
         builder.set("redis", "urls", &self.settings().urls.join(","))
     }
@@ -93,18 +124,44 @@ impl Servers {
             }
             Servers::Cluster(cluster) => (RedisMode::Cluster, cluster.urls()),
             Servers::OneAddress(servers) => (RedisMode::Standalone, vec![servers.address.redis_url()]),
+            Servers::Haproxy(proxy, _) => (RedisMode::Standalone, vec![proxy.redis_url()]),
         };
         ConnectionSettings { mode, urls, ..ConnectionSettings::new("") }
     }
 
-    /// Injects the fault. If it replaces the master, blocks until the new one has its replicas.
+    /// Injects the fault. If it replaces the master, blocks until there is a new one.
     pub(super) fn inject(&self, fault: Fault) {
         match self {
-            Servers::Sentinel(redis) => inject_into_sentinel(redis, fault),
+            Servers::Sentinel(redis) | Servers::Haproxy(_, redis) => inject_into_sentinel(redis, fault),
             Servers::Cluster(cluster) => inject_into_cluster(cluster, fault),
             Servers::OneAddress(servers) => inject_behind_address(servers, fault),
         }
     }
+
+    /// Blocks until all other servers, including the former master, are replicas of the new one.
+    pub(super) fn wait_until_repaired(&self) {
+        match self {
+            Servers::Sentinel(redis) | Servers::Haproxy(_, redis) => {
+                wait_until_blocking("the new master has all replicas", || {
+                    let info = redis.server(redis.master()).info("replication").ok()?;
+                    let online = info.values().filter(|value| value.contains("state=online")).count();
+                    (online == redis.replicas().len()).then_some(())
+                });
+            }
+            Servers::Cluster(cluster) => cluster.wait_until_healthy(),
+            Servers::OneAddress(servers) => servers.replicas[0].write_replicated(&["INCR", "marker"], 2),
+        }
+    }
+}
+
+fn start_sentinels(replicas: usize) -> RedisSentinel {
+    RedisSentinel::start_with(SentinelSettings {
+        replicas,
+        // Long enough that a busy machine causes no failover of its own.
+        down_after_ms: 3_000,
+        is_persistent: true,
+        ..SentinelSettings::default()
+    })
 }
 
 fn inject_into_sentinel(redis: &RedisSentinel, fault: Fault) {
@@ -112,8 +169,8 @@ fn inject_into_sentinel(redis: &RedisSentinel, fault: Fault) {
     let master = redis.server(index);
     let replicas: Vec<_> = redis.replicas().into_iter().map(|index| redis.server(index)).collect();
     match fault {
-        Fault::ReplicaDies => return replicas.iter().for_each(|replica| replica.kill()),
-        Fault::ReplicaFreezes => return replicas.iter().for_each(|replica| replica.pause()),
+        Fault::ReplicaDies => replicas.iter().for_each(|replica| replica.kill()),
+        Fault::ReplicaFreezes => replicas.iter().for_each(|replica| replica.pause()),
         Fault::CrashAfterLinkBreak => {
             crash_after_link_break(master);
             redis.wait_for_promotion(index);
@@ -148,11 +205,15 @@ fn inject_into_sentinel(redis: &RedisSentinel, fault: Fault) {
             master.exec(&["REPLICAOF", "127.0.0.1", &promoted.port().to_string()]);
             master.exec(&["ACL", "SETUSER", "default", "+@all"]);
         }
+        Fault::RestartDuringPromotion => restart_during_promotion(redis, index, &replicas),
+        Fault::FreezeUntilReplaced => {
+            master.pause();
+            redis.wait_for_promotion(index);
+            master.resume();
+        }
+        Fault::CrashWithLateFavourite => crash_with_late_favourite(redis, index),
+        Fault::PartialPartition => panic!("{fault:?} needs a cluster"),
     }
-    wait_until_blocking("the new master has all replicas", || {
-        let info = redis.server(redis.master()).info("replication").ok()?;
-        (info.values().filter(|value| value.contains("state=online")).count() == replicas.len()).then_some(())
-    });
 }
 
 fn inject_into_cluster(cluster: &RedisCluster, fault: Fault) {
@@ -176,14 +237,22 @@ fn inject_into_cluster(cluster: &RedisCluster, fault: Fault) {
             cluster.restart(index);
         }
         Fault::Partition => {
-            // The cluster bus cannot be cut on loopback. A paused master misses the election too,
-            // and then runs the commands that its clients have sent meanwhile.
+            // A paused master misses the election, and then runs the commands that its clients have
+            // sent meanwhile.
             refuse_replicas(master);
             sleep(REPLICA_LAG);
             master.pause();
             cluster.wait_for_failover(slot, index);
             master.resume();
             master.exec(&["ACL", "SETUSER", "default", "+@all"]);
+        }
+        Fault::PartialPartition => {
+            cut_while_gossip_misleads(cluster, index);
+            cluster.wait_for_failover(slot, index);
+            repair_partial_partition(cluster, index);
+        }
+        Fault::RestartDuringPromotion | Fault::FreezeUntilReplaced | Fault::CrashWithLateFavourite => {
+            panic!("{fault:?} needs sentinels")
         }
     }
     cluster.wait_until_healthy();
@@ -202,10 +271,76 @@ fn inject_behind_address(OneAddress { address, master, replicas }: &OneAddress, 
             for server in [master, other] {
                 server.exec(&["REPLICAOF", "127.0.0.1", &promoted.port().to_string()]);
             }
-            promoted.write_replicated(&["INCR", "marker"], 2);
         }
         _ => panic!("only a provider's own failover can be imitated"),
     }
+}
+
+fn restart_during_promotion(redis: &RedisSentinel, index: usize, replicas: &[&RedisServer]) {
+    redis.set_failover_timeout(PATIENT_FAILOVER_TIMEOUT);
+    redis.kill(index);
+    let promoted =
+        wait_until_blocking("a replica is promoted", || replicas.iter().find(|replica| replica.is_master()));
+    // The sentinels name the old master until the new one has answered their next `INFO`.
+    promoted.pause();
+    redis.restart(index);
+    sleep(REPLICA_LAG);
+    promoted.resume();
+    redis.wait_for_promotion(index);
+}
+
+fn crash_with_late_favourite(redis: &RedisSentinel, index: usize) {
+    let master = redis.server(index);
+    let favourite_index = redis.replicas()[0];
+    let favourite = redis.server(favourite_index);
+    // After this timeout, the sentinels would connect the replica directly to the master again.
+    redis.set_failover_timeout(Duration::from_mins(3));
+    let link = ReplicationLink::start(master);
+    favourite.exec(&["CONFIG", "SET", "replica-priority", "1"]);
+    favourite.exec(&["REPLICAOF", "127.0.0.1", &link.port().to_string()]);
+    redis.wait_until_healthy();
+
+    link.delay_data(FAVOURITE_LAG);
+    // Long enough for a slow replica to leave the in-sync set, if it may.
+    sleep(FAVOURITE_LAG * 4);
+    master.kill();
+    redis.set_failover_timeout(PATIENT_FAILOVER_TIMEOUT);
+    assert_eq!(redis.wait_for_promotion(index), favourite_index);
+    redis.restart_as_replica(index);
+}
+
+/// Cuts the master `index` off from its replica and the other masters.
+///
+/// Gossip raises the `pong-recv` of another master only until this one happens to ping it. So the cut
+/// is repeated until gossip has done so for a while, or has had enough chances.
+fn cut_while_gossip_misleads(cluster: &RedisCluster, index: usize) {
+    const ATTEMPTS: usize = 10;
+    const MISLEADS_FOR: Duration = Duration::from_secs(2);
+    let other_masters: Vec<usize> = cluster.masters().into_iter().filter(|other| *other != index).collect();
+    let unreachable = [other_masters.as_slice(), &[cluster.replica_of(index)]].concat();
+    // A short timeout makes a node ping more often, so that the gossip is as lively as in a large cluster.
+    for other in &other_masters {
+        cluster.node(cluster.replica_of(*other)).exec(&["CONFIG", "SET", "cluster-node-timeout", "1000"]);
+    }
+    for attempt in 1..=ATTEMPTS {
+        let cut_at = SystemTime::now();
+        cluster.cut_bus(index, &unreachable);
+        refuse_replicas(cluster.node(index));
+        sleep(MISLEADS_FOR * 2);
+        let seems_reachable = |other: &usize| cluster.pong_received(index, *other) >= cut_at + MISLEADS_FOR;
+        let is_misled = other_masters.iter().any(seems_reachable);
+        if is_misled || attempt == ATTEMPTS {
+            return println!("cut {attempt} stays; misled by gossip: {is_misled}");
+        }
+        repair_partial_partition(cluster, index);
+        cluster.wait_until_healthy();
+        sleep(REPLICA_LAG);
+    }
+}
+
+fn repair_partial_partition(cluster: &RedisCluster, index: usize) {
+    cluster.repair_bus();
+    cluster.node(index).exec(&["ACL", "SETUSER", "default", "+@all"]);
 }
 
 fn crash_after_link_break(master: &RedisServer) {

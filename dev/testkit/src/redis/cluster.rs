@@ -1,13 +1,14 @@
 //! A Redis Cluster: three masters, each with one replica.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::thread::sleep;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use parking_lot::Mutex;
 use redis::{FromRedisValue, RedisResult};
 
+use super::bus::{Bus, Link};
 use super::commands::parse_info;
 use super::server::{Options, RedisServer};
 use super::slot_move::SlotMove;
@@ -37,11 +38,18 @@ pub struct ClusterSettings {
     /// Extra `redis-server` arguments. Without `--appendonly yes`, a master that restarts before
     /// failover comes back empty.
     pub arguments: Vec<String>,
+    /// Whether the bus runs through proxies, which [`RedisCluster::cut_bus`] needs.
+    pub has_cuttable_bus: bool,
 }
 
 impl Default for ClusterSettings {
     fn default() -> Self {
-        ClusterSettings { masters: 3, announced: Announced::default(), arguments: Vec::new() }
+        ClusterSettings {
+            masters: 3,
+            announced: Announced::default(),
+            arguments: Vec::new(),
+            has_cuttable_bus: false,
+        }
     }
 }
 
@@ -52,6 +60,7 @@ pub struct RedisCluster {
     announced: Vec<String>,
     /// Time of each node's last observed election.
     elections: Mutex<BTreeMap<usize, Instant>>,
+    bus: Option<Bus>,
     _proxies: Vec<Proxy>,
 }
 
@@ -67,8 +76,9 @@ impl RedisCluster {
     /// Like [`Self::start`], with custom settings.
     pub fn start_with(settings: ClusterSettings) -> Self {
         let (mut nodes, mut announced, mut proxies) = (Vec::new(), Vec::new(), Vec::new());
+        let bus = settings.has_cuttable_bus.then(|| Bus::start(2 * settings.masters));
         for index in 0..2 * settings.masters {
-            let (proxy, node) = start_node(index, &settings);
+            let (proxy, node) = start_node(index, &settings, bus.as_ref());
             announced.push(match settings.announced {
                 Announced::Reachable => format!("127.0.0.1:{}", node.port()),
                 Announced::Ports => format!("127.0.0.1:{}", proxy.as_ref().unwrap().port()),
@@ -80,7 +90,7 @@ impl RedisCluster {
             nodes.push(node);
             proxies.extend(proxy);
         }
-        let cluster = RedisCluster { nodes, announced, elections: Mutex::default(), _proxies: proxies };
+        let cluster = RedisCluster { nodes, announced, elections: Mutex::default(), bus, _proxies: proxies };
         cluster.create();
         cluster.wait_until_healthy();
         cluster
@@ -185,6 +195,27 @@ impl RedisCluster {
     /// Sends SIGCONT to a node.
     pub fn resume(&self, index: usize) {
         self.nodes[index].resume();
+    }
+
+    /// Cuts the bus between the node `index` and each of `others`. Connections stay open, and
+    /// replication goes on.
+    pub fn cut_bus(&self, index: usize, others: &[usize]) {
+        let link =
+            |sender: usize, receiver_index| Link { sender_port: self.nodes[sender].port(), receiver_index };
+        let links = others.iter().flat_map(|&other| [link(index, other), link(other, index)]);
+        self.bus.as_ref().unwrap().set_cut(links.collect());
+    }
+
+    /// Ends [`Self::cut_bus`]. The data that was held back arrives.
+    pub fn repair_bus(&self) {
+        self.bus.as_ref().unwrap().set_cut(BTreeSet::new());
+    }
+
+    /// Returns the `pong-recv` that the node `index` lists for `other`.
+    pub fn pong_received(&self, index: usize, other: usize) -> SystemTime {
+        let port = self.announced_port(other);
+        let view = View::of(&self.nodes[index]).unwrap();
+        view.rows.iter().find(|row| row.port == port).unwrap().pong_received
     }
 
     /// Promotes `replica` without data loss (`CLUSTER FAILOVER`) and waits until the cluster is
@@ -371,7 +402,7 @@ impl RedisCluster {
                 let slots = slots.iter().map(String::as_str);
                 node.query::<()>(&["CLUSTER", "ADDSLOTS"].into_iter().chain(slots).collect::<Vec<_>>());
             }
-            let bus = (self.nodes[0].port() + BUS_OFFSET).to_string();
+            let bus = bus_port(0, self.nodes[0].port(), self.bus.as_ref()).to_string();
             node.query::<()>(&["CLUSTER", "MEET", "127.0.0.1", &self.announced_port(0), &bus]);
         }
         wait_for("all nodes have met", || {
@@ -403,7 +434,12 @@ impl Hook for NodesOnly {
     }
 }
 
-fn start_node(index: usize, settings: &ClusterSettings) -> (Option<Proxy>, RedisServer) {
+/// Returns the bus port that a node announces, given its real client port.
+fn bus_port(index: usize, port: u16, bus: Option<&Bus>) -> u16 {
+    bus.map_or(port + BUS_OFFSET, |bus| bus.proxy(index).port())
+}
+
+fn start_node(index: usize, settings: &ClusterSettings, bus: Option<&Bus>) -> (Option<Proxy>, RedisServer) {
     let proxy = (settings.announced == Announced::Ports).then(|| Proxy::with_hook(None, NodesOnly));
     let node = RedisServer::launch(|port| {
         let mut arguments = Vec::new();
@@ -414,9 +450,11 @@ fn start_node(index: usize, settings: &ClusterSettings) -> (Option<Proxy>, Redis
         set("cluster-announce-ip", &"127.0.0.1");
         // Let stale replicas take over, because tests kill nodes in quick succession.
         set("cluster-replica-validity-factor", &0);
+        if proxy.is_some() || bus.is_some() {
+            set("cluster-announce-bus-port", &bus_port(index, port, bus));
+        }
         if let Some(proxy) = &proxy {
             set("cluster-announce-port", &proxy.port());
-            set("cluster-announce-bus-port", &(port + BUS_OFFSET));
             set("bind-source-addr", &NODE_SOURCE_IP);
         } else if settings.announced == Announced::HostNames {
             set("cluster-announce-hostname", &host_name(index));
@@ -425,6 +463,9 @@ fn start_node(index: usize, settings: &ClusterSettings) -> (Option<Proxy>, Redis
         arguments.extend_from_slice(&settings.arguments);
         Options { arguments, ..Options::default() }
     });
+    if let Some(bus) = bus {
+        bus.proxy(index).set_upstream(Some(node.port() + BUS_OFFSET));
+    }
     (proxy, node)
 }
 
@@ -445,6 +486,7 @@ struct Row {
     is_healthy: bool,
     /// `-` for masters.
     master: String,
+    pong_received: SystemTime,
     /// First and last slot of each range.
     slots: Vec<(u16, u16)>,
 }
@@ -496,6 +538,7 @@ impl Row {
             is_healthy: *link == "connected"
                 && !flags.split(',').any(|flag| matches!(flag, "fail" | "fail?" | "handshake")),
             master: (*master).to_owned(),
+            pong_received: UNIX_EPOCH + Duration::from_millis(args.get(5)?.parse().ok()?),
             slots: slots.map(range).collect::<Option<_>>()?,
         })
     }

@@ -1,10 +1,12 @@
-//! A replica without automatic failover, which a test can freeze or promote.
+//! A replica without automatic failover, which a test can freeze or promote, and a slow link to it.
 
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
-use std::sync::mpsc;
+use std::sync::{Arc, OnceLock, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 use super::server::RedisServer;
 
@@ -18,7 +20,9 @@ impl RedisServer {
 
     /// Like [`Self::start_replica`], but the replica's acknowledgements take `delay` to arrive.
     pub fn start_distant_replica(&self, delay: Duration) -> RedisServer {
-        self.start_replica_through(delay_connections(self.port(), delay))
+        let link = ReplicationLink::start(self);
+        *link.acknowledgement_delay.lock() = delay;
+        self.start_replica_through(link.port)
     }
 
     fn start_replica_through(&self, port: u16) -> RedisServer {
@@ -31,40 +35,72 @@ impl RedisServer {
     }
 }
 
-/// Connects the clients of the returned port to `master`, and delays what they send.
+/// A port through which a replica reaches its master, with a delay in each direction.
 ///
-/// A replica of Redis 8 opens a second connection for its first copy of the data.
-fn delay_connections(master: u16, delay: Duration) -> u16 {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let port = listener.local_addr().unwrap().port();
-    thread::spawn(move || {
-        for replica in listener.incoming().flatten() {
-            thread::spawn(move || forward_late(replica, master, delay));
-        }
-    });
-    port
+/// What is still on its way when the sender closes the connection is lost, as in a crash.
+pub struct ReplicationLink {
+    port: u16,
+    data_delay: Arc<Mutex<Duration>>,
+    acknowledgement_delay: Arc<Mutex<Duration>>,
 }
 
-fn forward_late(mut replica: TcpStream, master: u16, delay: Duration) -> io::Result<()> {
-    let mut master = TcpStream::connect(("127.0.0.1", master))?;
-    replica.set_nodelay(true)?;
-    master.set_nodelay(true)?;
-    let mut from_master = master.try_clone()?;
-    let mut to_replica = replica.try_clone()?;
-    thread::spawn(move || io::copy(&mut from_master, &mut to_replica));
+impl ReplicationLink {
+    /// Starts a link without delays. It lasts until the process ends.
+    pub fn start(master: &RedisServer) -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let port = listener.local_addr().unwrap().port();
+        let link =
+            ReplicationLink { port, data_delay: Arc::default(), acknowledgement_delay: Arc::default() };
+        let master_port = master.port();
+        let data_delay = Arc::clone(&link.data_delay);
+        let acknowledgement_delay = Arc::clone(&link.acknowledgement_delay);
+        thread::spawn(move || {
+            // A replica of Redis 8 opens a second connection for its first copy of the data.
+            for replica in listener.incoming().flatten() {
+                let Ok(master) = TcpStream::connect(("127.0.0.1", master_port)) else { continue };
+                forward_late(&master, &replica, Arc::clone(&data_delay));
+                forward_late(&replica, &master, Arc::clone(&acknowledgement_delay));
+            }
+        });
+        link
+    }
+
+    /// Returns the port for `REPLICAOF`.
+    pub fn port(&self) -> u16 {
+        self.port
+    }
+
+    /// Makes the master's writes take `delay` to arrive.
+    pub fn delay_data(&self, delay: Duration) {
+        *self.data_delay.lock() = delay;
+    }
+}
+
+/// Starts threads that copy one direction of a connection.
+fn forward_late(from: &TcpStream, to: &TcpStream, delay: Arc<Mutex<Duration>>) {
+    let mut from = from.try_clone().unwrap();
+    let mut to = to.try_clone().unwrap();
+    let closed_at = Arc::new(OnceLock::new());
     let (sender, delayed) = mpsc::channel::<(Instant, Vec<u8>)>();
+    let closing = Arc::clone(&closed_at);
     thread::spawn(move || {
+        let mut buffer = [0; 4_096];
+        while let Ok(count @ 1..) = from.read(&mut buffer) {
+            if sender.send((Instant::now() + *delay.lock(), buffer[..count].to_vec())).is_err() {
+                break;
+            }
+        }
+        closing.get_or_init(Instant::now);
+    });
+    thread::spawn(move || -> io::Result<()> {
+        to.set_nodelay(true)?;
         for (due, bytes) in delayed {
             thread::sleep(due.saturating_duration_since(Instant::now()));
-            master.write_all(&bytes)?;
+            if closed_at.get().is_some_and(|closed_at| *closed_at < due) {
+                break;
+            }
+            to.write_all(&bytes)?;
         }
-        master.shutdown(Shutdown::Both)
+        to.shutdown(Shutdown::Both)
     });
-    let mut buffer = [0; 4_096];
-    loop {
-        let count = replica.read(&mut buffer)?;
-        if count == 0 || sender.send((Instant::now() + delay, buffer[..count].to_vec())).is_err() {
-            return Ok(());
-        }
-    }
 }

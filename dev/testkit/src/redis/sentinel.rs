@@ -1,6 +1,7 @@
 //! A master, replicas, and sentinels that watch them.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use redis::RedisResult;
 
@@ -23,17 +24,19 @@ pub struct SentinelSettings {
     pub down_after_ms: u64,
     /// `requirepass` of the servers. The sentinels have none.
     pub password: Option<String>,
+    /// Whether the servers have an append-only file.
+    pub is_persistent: bool,
 }
 
 impl Default for SentinelSettings {
     fn default() -> Self {
-        SentinelSettings { replicas: 2, down_after_ms: 1_000, password: None }
+        SentinelSettings { replicas: 2, down_after_ms: 1_000, password: None, is_persistent: false }
     }
 }
 
 /// A running Sentinel deployment, killed on drop. Server 0 is the initial master.
 ///
-/// Persistence is off, so a master that restarts before failover comes back empty and empties its
+/// Without persistence, a master that restarts before failover comes back empty and empties its
 /// replicas. If server 0 restarts after failover, it accepts writes for about ten seconds, until
 /// the sentinels demote it.
 pub struct RedisSentinel {
@@ -146,6 +149,14 @@ impl RedisSentinel {
     /// Sends SIGCONT to a server. A former master keeps its role until the sentinels demote it.
     pub fn resume(&self, index: usize) {
         self.servers[index].resume();
+    }
+
+    /// Sets the `failover-timeout` of all sentinels.
+    pub fn set_failover_timeout(&self, timeout: Duration) {
+        let milliseconds = timeout.as_millis().to_string();
+        for sentinel in &self.sentinels {
+            sentinel.exec(&["SENTINEL", "SET", self.name(), "failover-timeout", &milliseconds]);
+        }
     }
 
     /// Pauses and disconnects all replicas. Later writes are lost if the master is killed before
@@ -262,6 +273,9 @@ impl RedisSentinel {
 
 fn start_server(settings: &SentinelSettings, replica_of: Option<u16>) -> RedisServer {
     let mut arguments = Vec::new();
+    if settings.is_persistent {
+        arguments.extend(["--appendonly", "yes"].map(str::to_owned));
+    }
     if let Some(port) = replica_of {
         arguments.extend(["--replicaof", "127.0.0.1", &port.to_string()].map(str::to_owned));
     }
