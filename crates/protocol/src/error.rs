@@ -216,9 +216,10 @@ error_codes! {
     GroupMaxSizeReached = ("GROUP_MAX_SIZE_REACHED", 422, CallOperator),
     /// The stream was not created, because Redis would lose its messages.
     ///
-    /// A master has neither an append-only file nor a replica, or has `maxmemory` with an `allkeys-*`
-    /// policy. Run the `CONFIG SET` command in the message, and repeat the request. For data that you can
-    /// throw away, set `redis.allow-data-loss`. A stream that has a shard in Redis is never refused.
+    /// A master has no append-only file, or has `maxmemory` with an `allkeys-*` policy. A replica makes up
+    /// for the file only behind a single address, and on a provider's cluster. Follow the hint in the
+    /// message, and repeat the request. For data that you can throw away, set `redis.allow-data-loss`. A
+    /// stream that has a shard in Redis is never refused.
     RedisNotDurable = ("REDIS_NOT_DURABLE", 422, CallOperator),
     /// There were too many failed logins from this address, or mutations by this user.
     ///

@@ -43,7 +43,7 @@ pub struct Health {
     /// Absent if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub memory_problems: Vec<MemoryProblem>,
-    /// A warning for each Redis master that has neither an append-only file nor a replica. They do not
+    /// A warning for each Redis master that would lose messages in a crash or a restart. They do not
     /// affect `status`. Absent if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub persistence_problems: Vec<crate::problems::Problem>,

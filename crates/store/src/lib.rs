@@ -19,7 +19,7 @@ pub use api::cursors::{CountRange, CursorMove, Cursors};
 pub use api::drain::{DrainBlocker, DrainStatus, ShardDeletion};
 pub use api::fences::Fences;
 pub use api::manifest::{Manifest, ManifestShard};
-pub use api::node_memory::{MemoryUsage, NodeMemory, RedisNodes};
+pub use api::node_memory::{MemoryUsage, NodeMemory, PersistenceGap, RedisNodes};
 pub use api::pending::{KeyView, PendingMessages, ShardPending};
 pub use api::sample::{
     CounterOptions, CounterScope, GroupCounters, GroupSample, SampleOptions, ShardCounters, ShardSample,

@@ -3,12 +3,13 @@
 use rsc_protocol::instance::{Health, HealthStatus};
 use rsc_protocol::{ErrorCode, GroupKey};
 use rsc_testkit::{
-    Cli, Daemon, DaemonBuilder, RedisCluster, RedisSentinel, RedisServer, Response, Tool, group_path,
-    wait_until,
+    Cli, ClusterSettings, Daemon, DaemonBuilder, RedisCluster, RedisSentinel, RedisServer, Response, Tool,
+    group_path, wait_until,
 };
 use serde_json::json;
 
 const NO_PERSISTENCE: &str = "has neither an append-only file nor a replica";
+const ONLY_REPLICAS: &str = "has no append-only file. If it restarts";
 const EVICTION: &str = "has maxmemory-policy allkeys-lru";
 
 /// Starts a coordinator with the default that the test kit overrides.
@@ -29,9 +30,8 @@ async fn redis_with_only_snapshots_is_refused_until_the_cure_is_applied() {
         let arguments: Vec<&str> = std::iter::once("create").chain(command.split(' ')).collect();
         let run = cli.run(&arguments).await;
         assert_eq!(run.code, 4, "{run:?}");
-        for text in
-            ["REDIS_NOT_DURABLE", NO_PERSISTENCE, "CONFIG SET appendonly yes", "redis.allow-data-loss"]
-        {
+        let cures = ["CONFIG SET appendonly yes", "its console", "add a replica", "redis.allow-data-loss"];
+        for text in ["REDIS_NOT_DURABLE", NO_PERSISTENCE].into_iter().chain(cures) {
             assert!(run.stderr.contains(text), "{text}: {run:?}");
         }
     }
@@ -98,36 +98,80 @@ async fn health_and_doctor_warn_even_if_data_loss_is_allowed() {
 }
 
 #[tokio::test]
-async fn one_master_of_a_cluster_is_enough_for_a_refusal() {
-    let cluster = RedisCluster::start();
-    let daemon =
-        start_refusing(Daemon::builder(&["--redis-mode", "cluster", "--redis-url", &cluster.urls()[0]]));
-    create(&daemon, "replicated").await.success();
+async fn replica_behind_one_address_is_accepted_and_only_the_doctor_warns() {
+    let redis = RedisServer::start();
+    let _replica = redis.start_replica();
+    let daemon = start_refusing(Daemon::redis(&redis));
 
-    let [_, evicting, alone] = cluster.masters()[..] else { panic!("expected three masters") };
-    cluster.node(evicting).exec(&["CONFIG", "SET", "maxmemory-policy", "allkeys-lru"]);
-    cluster.kill(cluster.replica_of(alone));
-    wait_until_alone(cluster.node(alone)).await;
-    let message = create(&daemon, "orders").await.expect_error(ErrorCode::RedisNotDurable);
-    assert!(message.contains(&format!("{} {EVICTION}", cluster.node(evicting).port())), "{message}");
-    assert!(message.contains(&format!("{} {NO_PERSISTENCE}", cluster.node(alone).port())), "{message}");
+    let created = Cli::for_daemon(&daemon).run(&["create", "orders", "g"]).await.expect_success();
+
+    assert!(!created.stderr.contains("append-only"), "{created:?}");
+    assert_eq!(persistence_warnings(&daemon).await, [""; 0]);
+    Tool::on(&redis).doctor().await.expect("persistence", "warning", ONLY_REPLICAS);
 }
 
 #[tokio::test]
-async fn master_of_the_sentinels_is_refused_without_replicas() {
+async fn own_cluster_needs_the_file_on_every_master() {
+    let cluster = RedisCluster::start();
+    let [first, second, third] = cluster.masters()[..] else { panic!("expected three masters") };
+    let [durable, evicting, alone] = [first, second, third].map(|index| cluster.node(index));
+    durable.exec(&["CONFIG", "SET", "appendonly", "yes"]);
+    evicting.exec(&["CONFIG", "SET", "maxmemory-policy", "allkeys-lru"]);
+    cluster.kill(cluster.replica_of(third));
+    wait_until_alone(alone).await;
+    // The coordinator's user normally lacks this permission.
+    evicting.exec(&["ACL", "SETUSER", "default", "-config"]);
+    let daemon = start_refusing(on_cluster(durable));
+
+    let message = create(&daemon, "orders").await.expect_error(ErrorCode::RedisNotDurable);
+
+    for (node, cause) in [(evicting, EVICTION), (evicting, ONLY_REPLICAS), (alone, NO_PERSISTENCE)] {
+        assert!(message.contains(&format!("{} {cause}", node.port())), "{cause}: {message}");
+    }
+    assert!(!message.contains("other master"), "{message}");
+    assert_eq!(message.matches("CONFIG SET appendonly yes").count(), 1, "{message}");
+    assert!(message.ends_with("for the coordinator instead"), "{message}");
+}
+
+#[tokio::test]
+async fn replicated_cluster_without_the_command_config_is_accepted() {
+    let arguments = ["--rename-command", "CONFIG", ""].map(str::to_owned).to_vec();
+    let cluster = RedisCluster::start_with(ClusterSettings { arguments, ..ClusterSettings::default() });
+    let daemon = start_refusing(on_cluster(cluster.node(0)));
+
+    create(&daemon, "orders").await.success();
+
+    assert_eq!(persistence_warnings(&daemon).await, [""; 0]);
+}
+
+#[tokio::test]
+async fn master_of_the_sentinels_needs_the_file_despite_its_replicas() {
     let redis = RedisSentinel::start();
     let daemon = Daemon::builder(&["--redis-mode", "sentinel"])
         .set("redis", "urls", &redis.sentinel_urls().join(","))
         .set("redis", "sentinel-master", redis.name());
     let daemon = start_refusing(daemon);
-    create(&daemon, "replicated").await.success();
 
-    let master = redis.server(redis.master());
-    for replica in redis.replicas() {
-        redis.kill(replica);
-    }
-    wait_until_alone(master).await;
-    create(&daemon, "orders").await.expect_error(ErrorCode::RedisNotDurable);
+    let message = create(&daemon, "orders").await.expect_error(ErrorCode::RedisNotDurable);
+
+    assert!(message.contains(ONLY_REPLICAS), "{message}");
+    let warnings = persistence_warnings(&daemon).await;
+    assert!(matches!(&warnings[..], [warning] if warning.contains(ONLY_REPLICAS)), "{warnings:?}");
+    redis.server(redis.master()).exec(&["CONFIG", "SET", "appendonly", "yes"]);
+    create(&daemon, "orders").await.success();
+}
+
+fn on_cluster(seed: &RedisServer) -> DaemonBuilder {
+    Daemon::builder(&["--redis-mode", "cluster", "--redis-url", &seed.url()])
+}
+
+/// Returns the details of health's `persistenceProblems`, once the coordinator has read the settings.
+async fn persistence_warnings(daemon: &Daemon) -> Vec<String> {
+    let api = daemon.api();
+    wait_until("Redis has been checked", async || api.metric("rsc_redis_memory_used_bytes").await > 0.0)
+        .await;
+    let health: Health = api.get("/coord/v1/monitoring/health").await.parse();
+    health.persistence_problems.into_iter().map(|problem| problem.detail).collect()
 }
 
 async fn wait_until_alone(master: &RedisServer) {

@@ -52,19 +52,24 @@ pub(super) async fn ensure_durable(
 
 /// Returns an error that names every kind of loss on `nodes`, so that one round of changes cures it.
 fn refusal(prefix: &str, nodes: &BTreeMap<String, NodeMemory>) -> Option<CoordinatorError> {
-    let checks: [Check; 2] = [persistence_problem, eviction_at_limit];
-    let mut causes = Vec::new();
-    let mut cures = Vec::new();
-    for check in checks {
-        let mut problems = nodes.iter().filter_map(|(node, memory)| check(node, memory));
-        let Some(first) = problems.next() else { continue };
-        causes.push(first.detail);
-        cures.extend(first.next_step.map(|step| step.text));
-        let others = problems.count() as u64;
-        if others > 0 {
-            causes.push(format!("The same applies to {}.", pluralize(others, "other master")));
+    let mut problems_by_title: BTreeMap<String, Vec<Problem>> = BTreeMap::new();
+    for (node, memory) in nodes {
+        for problem in persistence_problem(node, memory).into_iter().chain(eviction_at_limit(node, memory)) {
+            problems_by_title.entry(problem.title.clone()).or_default().push(problem);
         }
     }
+    let mut causes = Vec::new();
+    let mut cures = Vec::new();
+    for problems in problems_by_title.values() {
+        let Some((first, others)) = problems.split_first() else { continue };
+        causes.push(first.detail.clone());
+        if !others.is_empty() {
+            causes.push(format!("The same applies to {}.", pluralize(others.len() as u64, "other master")));
+        }
+        cures.extend(first.next_step.iter().map(|step| step.text.as_str()));
+    }
+    // Masters with and without replicas need the same cure.
+    cures.dedup();
     if causes.is_empty() {
         return None;
     }

@@ -243,7 +243,7 @@ mod tests {
             rejected_commands: 0,
             evicts_keys: false,
             evicting_policy: None,
-            lacks_persistence: false,
+            persistence_gap: None,
         }
     }
 

@@ -224,7 +224,7 @@ mod tests {
             rejected_commands: 0,
             evicts_keys: false,
             evicting_policy: None,
-            lacks_persistence: false,
+            persistence_gap: None,
         };
         for (bytes, is_named) in [(99, false), (100, true)] {
             let largest_key = Some((FieldText(b"acme".to_vec()), 10));

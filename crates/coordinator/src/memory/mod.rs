@@ -84,7 +84,7 @@ impl Memory {
         nodes
     }
 
-    /// Returns a problem for each master that has neither an append-only file nor a replica.
+    /// Returns a problem for each master that would lose messages in a crash or a restart.
     #[must_use]
     pub fn persistence_problems(&self) -> Vec<Problem> {
         let report = self.report();

@@ -136,7 +136,7 @@ mod tests {
                 rejected_commands: 0,
                 evicts_keys: false,
                 evicting_policy: None,
-                lacks_persistence: false,
+                persistence_gap: None,
             };
             longest_delay(&memory).as_millis()
         };

@@ -3,15 +3,16 @@
 use rsc_protocol::memory::{LargeStream, MemoryCondition, MemoryProblem};
 use rsc_protocol::problems::{Action, NextStep, Problem, ProblemKind, Severity};
 use rsc_protocol::{GroupKey, ShardSet, format_bytes};
-use rsc_store::{MemoryUsage, NodeMemory};
+use rsc_store::{MemoryUsage, NodeMemory, PersistenceGap};
 
 use super::decision::{Cause, Holder, shortage};
 use super::thresholds::{Level, REFUSE_PERCENT, percent};
 
 /// The order matters: a server that starts with the setting loads the append-only file, and ignores its snapshot.
-pub const ENABLE_APPEND_ONLY_FILE: &str = "Run CONFIG SET appendonly yes and CONFIG SET appendfsync always, \
-     and wait until INFO persistence shows aof_rewrite_in_progress:0 and aof_rewrite_scheduled:0. Only then set \
-     them in redis.conf, or a restart loses all data";
+pub const ENABLE_APPEND_ONLY_FILE: &str = "On every server, run CONFIG SET appendonly yes and CONFIG SET \
+     appendfsync always, and wait until INFO persistence shows aof_rewrite_in_progress:0 and \
+     aof_rewrite_scheduled:0. Only then set them in redis.conf, or a restart loses all data. If your provider \
+     has removed CONFIG, use its console to enable persistence, or to add a replica if there is none";
 
 /// Describes a node that is full, is filling up or has no limit, as far as one reading shows that.
 #[must_use]
@@ -94,17 +95,21 @@ pub fn eviction_problem(node: &str, memory: &NodeMemory) -> Option<Problem> {
     Some(problem)
 }
 
-/// Describes a master whose recent writes are only in its own memory.
+/// Describes a master that has no append-only file.
 #[must_use]
 pub fn persistence_problem(node: &str, memory: &NodeMemory) -> Option<Problem> {
-    if !memory.lacks_persistence {
-        return None;
-    }
-    let detail = format!(
-        "Redis node {node} has neither an append-only file nor a replica, so a crash loses every message \
-         since its last snapshot, or all of them if it has none."
-    );
-    let title = "Redis loses messages if it crashes";
+    let (title, risk) = match memory.persistence_gap? {
+        PersistenceGap::NoCopy => (
+            "Redis loses messages if it crashes",
+            "has neither an append-only file nor a replica, so a crash loses every message",
+        ),
+        PersistenceGap::OnlyReplicas => (
+            "Redis loses messages if it restarts",
+            "has no append-only file. If it restarts before a replica has replaced it, it and its replicas \
+             lose every message",
+        ),
+    };
+    let detail = format!("Redis node {node} {risk} since its last snapshot, or all of them if it has none.");
     let problem =
         Problem::new(ProblemKind::RedisPersistence, Severity::Warning, ShardSet::new(), title, detail);
     Some(problem.with_next_step(ENABLE_APPEND_ONLY_FILE, Action::ShowHealth))

@@ -330,7 +330,7 @@ mod tests {
             rejected_commands,
             evicts_keys: false,
             evicting_policy: None,
-            lacks_persistence: false,
+            persistence_gap: None,
         };
         Reading::from([("a".to_owned(), memory)])
     }

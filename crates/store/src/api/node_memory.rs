@@ -12,6 +12,9 @@ use crate::api::types::{ReplicaShortfall, StoreError};
 pub trait RedisNodes: Send + Sync + 'static {
     /// Returns the memory use of each master that replies, by its name. Costs one `INFO` on each.
     ///
+    /// [`PersistenceGap::OnlyReplicas`] is left out where a provider may run the master, because providers
+    /// replace a crashed master instead of restarting it.
+    ///
     /// # Errors
     /// Fails if no master replies.
     async fn memory_by_node(&self) -> Result<BTreeMap<String, NodeMemory>, StoreError>;
@@ -50,8 +53,17 @@ pub struct NodeMemory {
     pub evicts_keys: bool,
     /// Its `maxmemory-policy`, if that can evict keys without a TTL, such as shards and metadata.
     pub evicting_policy: Option<String>,
-    /// Whether it is known to be a master with neither an append-only file nor a replica.
-    pub lacks_persistence: bool,
+    /// Set if it is known to be a master without an append-only file.
+    pub persistence_gap: Option<PersistenceGap>,
+}
+
+/// What a master has instead of an append-only file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PersistenceGap {
+    /// It has no replica either.
+    NoCopy,
+    /// It has replicas, which it empties if it restarts before one of them has replaced it.
+    OnlyReplicas,
 }
 
 /// Returns whether a `maxmemory-policy` can evict shards and group metadata.

@@ -36,10 +36,12 @@ mod stream_reads;
 mod tombstones;
 mod trim;
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use redis::{Cmd, ToRedisArgs, Value};
 use rsc_group_core::StoreVersion;
 use rsc_protocol::keys::Keys;
@@ -78,6 +80,9 @@ pub struct RedisStore {
     audit_enabled: bool,
     suppress_warnings: Arc<AtomicBool>,
     command_info_denied: AtomicBool,
+    /// Whether a cluster's node has the command `CONFIG`. Each is asked once, because the probe counts as an
+    /// error in its statistics.
+    has_config_by_node: Mutex<HashMap<String, bool>>,
     uses_sentinel: bool,
     _io_runtime: IoRuntime,
 }
@@ -107,6 +112,7 @@ impl RedisStore {
             audit_enabled: settings.audit_enabled,
             suppress_warnings,
             command_info_denied: AtomicBool::new(false),
+            has_config_by_node: Mutex::default(),
             uses_sentinel: sentinels.is_some(),
             _io_runtime: io_runtime,
         })

@@ -5,10 +5,12 @@ use std::collections::BTreeMap;
 use async_trait::async_trait;
 use futures_util::future::join_all;
 use rsc_protocol::replicas::ReplicaWarning;
+use rsc_redis::{CommandError, RedisClient};
+use tokio::time::Instant;
 
 use super::RedisStore;
 use super::reply::{number, optional, text, unexpected};
-use crate::api::node_memory::{MemoryUsage, NodeMemory, RedisNodes, evicts_any_key};
+use crate::api::node_memory::{MemoryUsage, NodeMemory, PersistenceGap, RedisNodes, evicts_any_key};
 use crate::api::types::{ReplicaShortfall, StoreError};
 
 /// `MEMORY USAGE` extrapolates from this many of a stream's oldest nodes. With its default of five, a few
@@ -75,7 +77,28 @@ impl RedisStore {
             MemoryUsage::Limited { .. } | MemoryUsage::Unlimited { .. } => false,
             MemoryUsage::Hidden => self.rejects_writes(key).await?,
         };
-        Ok(NodeMemory { is_full, ..memory })
+        let persistence_gap = match memory.persistence_gap {
+            Some(PersistenceGap::OnlyReplicas) if !self.is_self_hosted(key).await? => None,
+            gap => gap,
+        };
+        Ok(NodeMemory { is_full, persistence_gap, ..memory })
+    }
+
+    /// Returns whether the master that owns `key` is known not to be a provider's.
+    ///
+    /// Providers offer no sentinels, and remove the command `CONFIG`. A single address shows neither who
+    /// is behind it nor how a crash is handled.
+    async fn is_self_hosted(&self, key: &str) -> Result<bool, StoreError> {
+        let RedisClient::Cluster(_) = &self.client else { return Ok(self.uses_sentinel) };
+        let Some(node) = self.node_of(key) else { return Ok(false) };
+        if let Some(&has_config) = self.has_config_by_node.lock().get(&node) {
+            return Ok(has_config);
+        }
+        let deadline = Instant::now() + self.command_timeout;
+        let unknown = self.client.unknown_commands(key, &["CONFIG"], deadline).await;
+        let has_config = unknown.map_err(CommandError::into_error)?.is_empty();
+        self.has_config_by_node.lock().insert(node, has_config);
+        Ok(has_config)
     }
 
     /// Returns whether the master that owns the scratch key `key` rejects writes for lack of memory.
@@ -101,9 +124,7 @@ impl NodeMemory {
             rejected_commands: parse_rejected_commands(info).unwrap_or(0),
             evicts_keys: policy.is_some_and(|policy| policy != "noeviction"),
             evicting_policy: policy.filter(|policy| evicts_any_key(policy)).map(str::to_owned),
-            lacks_persistence: field(info, "role") == Some("master")
-                && field(info, "aof_enabled") == Some("0")
-                && field(info, "connected_slaves") == Some("0"),
+            persistence_gap: parse_persistence_gap(info),
         }
     }
 }
@@ -122,6 +143,16 @@ fn parse_usage(info: &str) -> Option<MemoryUsage> {
     Some(match figure("maxmemory")? {
         0 => MemoryUsage::Unlimited { used_bytes },
         max_bytes => MemoryUsage::Limited { used_bytes, max_bytes },
+    })
+}
+
+fn parse_persistence_gap(info: &str) -> Option<PersistenceGap> {
+    if field(info, "role")? != "master" || field(info, "aof_enabled")? != "0" {
+        return None;
+    }
+    Some(match field(info, "connected_slaves")? {
+        "0" => PersistenceGap::NoCopy,
+        _ => PersistenceGap::OnlyReplicas,
     })
 }
 

@@ -59,7 +59,7 @@ mod tests {
                 rejected_commands: 0,
                 evicts_keys: false,
                 evicting_policy: None,
-                lacks_persistence: false,
+                persistence_gap: None,
             };
             headroom.forget_nodes_with_room(&BTreeMap::from([("a".to_owned(), memory)]));
             headroom.allows_batch("a", usage)
