@@ -167,7 +167,7 @@ async fn check(state: &AppState, streams: &Streams) -> (Health, InstanceState) {
         group_warnings,
         unsampled_groups,
         memory_problems: lag.memory_problems,
-        persistence_problems: coordinator.memory().persistence_problems(),
+        persistence_problems: coordinator.persistence_problems(),
         missing,
         unreplicated_groups,
     };

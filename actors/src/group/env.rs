@@ -14,8 +14,7 @@ use tokio::time::Instant;
 
 use crate::config::CoordinatorSettings;
 use crate::group::shared::Shared;
-use crate::storage::trackers::replication::ReplicationTracker;
-use crate::storage::trackers::write_errors::WriteErrorTracker;
+use crate::storage::trackers::Trackers;
 
 #[derive(Clone, Copy)]
 pub(crate) struct Env<'a> {
@@ -23,8 +22,7 @@ pub(crate) struct Env<'a> {
     pub(super) host: &'a dyn Host,
     pub(super) store: &'a dyn MetadataStore,
     pub(super) index: &'a dyn GroupIndex,
-    pub(super) replication: &'a ReplicationTracker,
-    pub(super) write_errors: &'a WriteErrorTracker,
+    pub(super) trackers: &'a Trackers,
 }
 
 impl<'a> Env<'a> {
@@ -34,8 +32,7 @@ impl<'a> Env<'a> {
             host: shared,
             store: &*shared.storage.store,
             index: &*shared.storage.store,
-            replication: &shared.storage.trackers.replication,
-            write_errors: &shared.storage.trackers.write_errors,
+            trackers: &shared.storage.trackers,
         }
     }
 }

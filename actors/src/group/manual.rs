@@ -24,8 +24,7 @@ use crate::error::CoordinatorError;
 use crate::handle::inbox::{Inbox, Work};
 use crate::handle::message::Request;
 use crate::handle::registry::GroupHandle;
-use crate::storage::trackers::replication::ReplicationTracker;
-use crate::storage::trackers::write_errors::WriteErrorTracker;
+use crate::storage::trackers::Trackers;
 
 pub use super::env::Host;
 pub use super::grace::version_poll_interval;
@@ -45,8 +44,7 @@ struct Simulated<H> {
     settings: CoordinatorSettings,
     group: GroupKey,
     handle: GroupHandle,
-    replication: ReplicationTracker,
-    write_errors: WriteErrorTracker,
+    trackers: Trackers,
 }
 
 impl<H: Host + MetadataStore + GroupIndex> ManualActor<H> {
@@ -55,9 +53,7 @@ impl<H: Host + MetadataStore + GroupIndex> ManualActor<H> {
         let state = Some(Box::new(ActorState::new(&settings, host.now())));
         let inbox = Arc::new(Inbox::new(settings.inbox_capacity));
         let handle = GroupHandle { inbox, status: Arc::default(), worker: 0, generation: 0 };
-        let replication = ReplicationTracker::default();
-        let write_errors = WriteErrorTracker::default();
-        let simulated = Rc::new(Simulated { host, settings, group, handle, replication, write_errors });
+        let simulated = Rc::new(Simulated { host, settings, group, handle, trackers: Trackers::default() });
         Self { simulated, timers: Timers::default(), state, txn: None }
     }
 
@@ -117,8 +113,8 @@ impl<H: Host + MetadataStore + GroupIndex> ManualActor<H> {
         self.timers.on_txn_started(&mut state, &handle.status, now);
         let simulated = Rc::clone(&self.simulated);
         self.txn = Some(Box::pin(async move {
-            let Simulated { host, settings, group, handle, replication, write_errors } = &*simulated;
-            let env = Env { settings, host, store: host, index: host, replication, write_errors };
+            let Simulated { host, settings, group, handle, trackers } = &*simulated;
+            let env = Env { settings, host, store: host, index: host, trackers };
             let report = txn::run_untraced(env, group, handle, &mut state, requests).await;
             (state, report)
         }));

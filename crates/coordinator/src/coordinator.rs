@@ -8,6 +8,7 @@ use rsc_actors::error::{CoordinatorError, Result};
 use rsc_actors::runtime::{Flow, Jobs, Overload, Threads};
 use rsc_actors::{Actors, CoordinatorSettings, Request, Response, TestHooks};
 use rsc_group_core::Command;
+use rsc_protocol::problems::Problem;
 use rsc_protocol::{GroupKey, HeartbeatEpoch, HeartbeatRequest, HeartbeatResponse};
 use rsc_store::GroupStore;
 use tokio::sync::{Notify, mpsc, oneshot};
@@ -23,6 +24,7 @@ use crate::health::Health;
 use crate::memory::Memory;
 use crate::memory::check::MemoryCheck;
 use crate::memory::poll::MemoryPoll;
+use crate::memory::problems::lost_writes_problem;
 use crate::monitoring::diagnostics::Diagnosis;
 use crate::monitoring::lag::sampler::{Sampler, Sampling};
 use crate::query::Queries;
@@ -277,6 +279,13 @@ impl Coordinator {
     /// Returns the handle that reports lag from memory.
     pub fn lag(&self) -> &Sampler {
         &self.sampler
+    }
+
+    /// Returns warnings that Redis has lately lost metadata, or would lose messages in a crash or a restart.
+    pub fn persistence_problems(&self) -> Vec<Problem> {
+        let has_lost_writes = self.actors.catalog().storage.trackers.lost_writes.is_recent();
+        let recent_loss = has_lost_writes.then(lost_writes_problem);
+        recent_loss.into_iter().chain(self.memory.persistence_problems()).collect()
     }
 
     /// Returns the handle that reports the memory of Redis.

@@ -215,7 +215,8 @@ open_enum! {
         /// keys. With `shards`, the group's backlog or dead letters have nearly filled those. Without them,
         /// a warning is listed after the group's other warnings.
         RedisMemory,
-        /// A Redis master would lose messages in a crash or a restart. Only health lists this.
+        /// A Redis master would lose messages in a crash or a restart, or has lately lost metadata. Only
+        /// health lists this.
         RedisPersistence,
         /// Shards refuse new messages, because the group's backlog or dead letters would fill Redis.
         ShardFull,

@@ -297,4 +297,6 @@ async fn lost_renewals_start_a_correction_without_an_alert() {
     assert_eq!(api.metric("rsc_correction_started_total").await, 1.0);
     assert_eq!(api.metric("rsc_metadata_version_regression_total").await, 0.0);
     assert_eq!(api.metric("rsc_metadata_loss_detected_total").await, 0.0);
+    let health = api.get("/coord/v1/monitoring/health").await.success();
+    assert!(!health["persistenceProblems"].to_string().contains("lost writes"), "{health}");
 }

@@ -105,6 +105,11 @@ impl Fixture {
         ]
     }
 
+    async fn health_reports_loss(&self) -> bool {
+        let health = self.api.get("/coord/v1/monitoring/health").await.success();
+        health["persistenceProblems"].to_string().contains("Redis has lost writes")
+    }
+
     async fn expect_recovery(&self, members: &mut [Member]) {
         expect_recovery(&self.redis, &self.api, &self.group, members).await;
     }
@@ -350,6 +355,7 @@ async fn correction_blocks_grants_and_admin_changes() {
     );
     members.push(d);
     fixture.expect_recovery(&mut members).await;
+    assert!(fixture.health_reports_loss().await, "the warning outlasts the correction");
     fixture.api.post(&other, &create).await.success();
 }
 
@@ -410,6 +416,7 @@ async fn expect_actor_detects(loss: Loss) {
     let now: Vec<BTreeSet<u32>> = members.iter().map(|member| member.owned.clone()).collect();
     assert_eq!(now, owned, "no shard moves");
     assert_eq!(fixture.loss_metrics().await, [0.0, 1.0, 1.0], "one loss starts one correction");
+    assert!(fixture.health_reports_loss().await, "the warning outlasts the correction");
 }
 
 #[tokio::test]

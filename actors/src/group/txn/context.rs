@@ -138,7 +138,7 @@ impl<'a> Txn<'a> {
     pub(super) fn fail(&mut self, error: TxnError) -> TxnOutcome {
         let TxnError::Absent(reason) = error else { return TxnOutcome::Failed(error) };
         self.state.forget_group();
-        self.env.replication.remove(self.group);
+        self.env.trackers.replication.remove(self.group);
         TxnOutcome::Absent(reason)
     }
 
@@ -146,7 +146,7 @@ impl<'a> Txn<'a> {
     pub(super) fn check_write(&mut self, outcome: WriteOutcome) -> Result<StoreVersion, TxnError> {
         match outcome {
             WriteOutcome::Applied(version) => {
-                self.env.write_errors.clear(self.group);
+                self.env.trackers.write_errors.clear(self.group);
                 Ok(version)
             }
             WriteOutcome::Conflict(conflict) => {
@@ -199,7 +199,7 @@ impl<'a> Txn<'a> {
     }
 
     pub(super) fn track_write_error(&self, error: &StoreError) {
-        self.env.write_errors.track(Scope::Group(self.group.clone()), error);
+        self.env.trackers.write_errors.track(Scope::Group(self.group.clone()), error);
     }
 
     /// Checks a successful round trip for pauses, outages, clock jumps and lost writes.
@@ -248,6 +248,7 @@ impl<'a> Txn<'a> {
         };
         if is_data_at_risk {
             metrics::version_regressed();
+            self.env.trackers.lost_writes.record();
             tracing::error!(%group, cause, grace_period_ms, "Redis lost writes; suspending member expiry");
         } else {
             tracing::warn!(%group, cause, grace_period_ms, "suspending member expiry");

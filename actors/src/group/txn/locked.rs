@@ -123,7 +123,7 @@ async fn commit(
     lock::after_write(txn, &outcome);
     let mut committed = txn.check_commit(outcome, proposal, batch, lock.now)?;
     if replicate {
-        env.replication.track(group, shortfall.as_ref());
+        env.trackers.replication.track(group, shortfall.as_ref());
         txn.state.replication =
             if shortfall.is_some() { Replication::Lagging } else { Replication::Confirmed };
         if shortfall.is_some() {

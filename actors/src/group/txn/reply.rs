@@ -18,6 +18,9 @@ pub(super) fn success(txn: &mut Txn<'_>, batch: &mut Batch<'_>, committed: Commi
     let settings = txn.env.settings;
     let state = &mut *txn.state;
     log_transitions(&decision);
+    if decision.stats.evidence_of_loss > 0 {
+        txn.env.trackers.lost_writes.record();
+    }
     state.lost_version = None;
     // The commit may have issued a longer lease, and Redis may lose it before the next load.
     state.grace.raise_longest_lease(decision.group.longest_lease_ms(&settings.timing));

@@ -86,7 +86,7 @@ impl Memory {
 
     /// Returns a problem for each master that would lose messages in a crash or a restart.
     #[must_use]
-    pub fn persistence_problems(&self) -> Vec<Problem> {
+    pub(crate) fn persistence_problems(&self) -> Vec<Problem> {
         let report = self.report();
         report.nodes.iter().filter_map(|(node, memory)| problems::persistence_problem(node, memory)).collect()
     }

@@ -1,5 +1,6 @@
 //! The text, severity and next step of each problem with a node's memory or persistence. Performs no I/O.
 
+use rsc_actors::storage::trackers::LostWritesTracker;
 use rsc_protocol::memory::{LargeStream, MemoryCondition, MemoryProblem};
 use rsc_protocol::problems::{Action, NextStep, Problem, ProblemKind, Severity};
 use rsc_protocol::{GroupKey, ShardSet, format_bytes};
@@ -113,6 +114,20 @@ pub fn persistence_problem(node: &str, memory: &NodeMemory) -> Option<Problem> {
     let problem =
         Problem::new(ProblemKind::RedisPersistence, Severity::Warning, ShardSet::new(), title, detail);
     Some(problem.with_next_step(ENABLE_APPEND_ONLY_FILE, Action::ShowHealth))
+}
+
+/// Describes a recent loss of metadata. It names no group, because any stream on that master may have lost
+/// messages too.
+pub(crate) fn lost_writes_problem() -> Problem {
+    let title = "Redis has lost writes";
+    let detail = format!(
+        "In the last {} minutes, the coordinator found that Redis had lost changes to a group, as after a \
+         failover or a restart. Groups recover by themselves, but published messages may be lost too.",
+        LostWritesTracker::MEMORY.as_secs() / 60
+    );
+    let step = "Check the latest messages with the owners of the applications, and run rsc doctor";
+    Problem::new(ProblemKind::RedisPersistence, Severity::Warning, ShardSet::new(), title, detail)
+        .with_next_step(step, Action::RunDoctor)
 }
 
 /// Describes a node that is known to have no `maxmemory`, on which nothing is trimmed early or refused.
