@@ -380,6 +380,19 @@ groups:
           summary: Group transactions are slow, contended or queuing up
           description: Heartbeats fail when latency reaches redis.command-timeout (1.5 s). The dashboard shows the mutex latency, conflicts and queues.
           runbook_url: docs/runbooks/other.md#commits-are-slow
+      # It waits for longer than a replica usually needs to restart and to copy the data.
+      - alert: RscRedisNotDurable
+        expr: max by (cause) (max_over_time(rsc_redis_data_at_risk[1m]))
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            A Redis master can lose confirmed messages, because it
+            {{ if eq $labels.cause "REPLICAS_LOST" }}has lost its replicas{{ else if eq $labels.cause "EVICTION" }}evicts
+            keys{{ else }}has no append-only file{{ end }}
+          description: Existing streams still work. Run rsc health to see the master and the remedy.
+          runbook_url: docs/runbooks/other.md#redis-can-lose-messages
       - alert: RscMetadataAtRisk
         expr: |
           count (
@@ -397,7 +410,10 @@ groups:
             unless on () rsc:lasting_unavailability
           )
           unless on () max_over_time(ALERTS{alertname="RscWritesLost", alertstate="firing"}[15m])
-          or label_replace(max(rsc_redis_may_evict) == 1, "cause", "eviction", "", "")
+          or label_replace(
+            max(rsc_redis_may_evict unless on (node) rsc_redis_data_at_risk{cause="EVICTION"}) == 1,
+            "cause", "eviction", "", ""
+          )
         for: 90s
         labels:
           severity: warning

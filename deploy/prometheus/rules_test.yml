@@ -319,7 +319,42 @@ tests:
         eval_time: 45m
         exp_samples:
           - { labels: '{alertname="RscRedisFull"}', value: 1 }
-  # One node of a cluster gets an allkeys-* policy.
+  # A master's only replica restarts in three minutes. Later it stays away, and one scrape is incomplete.
+  - interval: 15s
+    input_series:
+      - *up
+      - { series: 'rsc_redis_data_at_risk{instance="a",node="r1",cause="REPLICAS_LOST"}', values: '_x4 1x12 stale _x22 1x40 stale 1x38 stale' }
+      - { series: 'rsc_redis_data_at_risk{instance="b",node="r1",cause="REPLICAS_LOST"}', values: '_x4 1x12 stale _x22 1x40 stale 1x38 stale' }
+    alert_rule_test:
+      - { alertname: RscRedisNotDurable, eval_time: 6m, exp_alerts: [] }
+      - { alertname: RscRedisNotDurable, eval_time: 33m, exp_alerts: [] }
+      - alertname: RscRedisNotDurable
+        eval_time: 21m
+        exp_alerts:
+          - exp_labels: { cause: REPLICAS_LOST, severity: warning }
+            exp_annotations:
+              summary: A Redis master can lose confirmed messages, because it has lost its replicas
+              description: Existing streams still work. Run rsc health to see the master and the remedy.
+              runbook_url: docs/runbooks/other.md#redis-can-lose-messages
+    promql_expr_test:
+      - expr: *fired
+        eval_time: 45m
+        exp_samples:
+          - { labels: '{alertname="RscRedisNotDurable"}', value: 1 }
+  # No master of a cluster has an append-only file, and one of them evicts keys at its limit.
+  - interval: 15s
+    input_series:
+      - *up
+      - { series: 'rsc_redis_data_at_risk{instance="a",node="r1",cause="NO_APPEND_ONLY_FILE"}', values: '1x240' }
+      - { series: 'rsc_redis_data_at_risk{instance="a",node="r2",cause="NO_APPEND_ONLY_FILE"}', values: '1x240' }
+      - { series: 'rsc_redis_data_at_risk{instance="a",node="r2",cause="EVICTION"}', values: '1x240' }
+      - { series: 'rsc_redis_may_evict{instance="a",node="r2"}', values: '1x240' }
+    promql_expr_test:
+      - expr: *fired
+        eval_time: 45m
+        exp_samples:
+          - { labels: '{alertname="RscRedisNotDurable"}', value: 2 }
+  # One node of a cluster gets an allkeys-* policy, and has no known limit.
   - interval: 15s
     input_series:
       - *up

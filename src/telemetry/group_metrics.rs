@@ -142,6 +142,9 @@ fn record_memory(labels: &Labels<'_>, coordinator: &Coordinator) {
         }
         labels.set("rsc_redis_may_evict", memory.evicting_policy.is_some());
     }
+    for (node, risk) in coordinator.data_risks() {
+        labels.with("node", &node).with_variant("cause", risk).set("rsc_redis_data_at_risk", true);
+    }
     for ((stream, group), count) in coordinator.memory().nearly_full_shards() {
         labels
             .with("stream", &stream)

@@ -20,6 +20,7 @@ use crate::data::retention::holders::HeldRetention;
 use crate::data::retention::trim_pass::TrimProgress;
 use crate::data::worker::RetentionWorker;
 use crate::groups::GroupAdmin;
+use crate::groups::durability::{self, DataRisk};
 use crate::health::Health;
 use crate::memory::Memory;
 use crate::memory::check::MemoryCheck;
@@ -291,6 +292,13 @@ impl Coordinator {
     /// Returns the handle that reports the memory of Redis.
     pub fn memory(&self) -> &Arc<Memory> {
         &self.memory
+    }
+
+    /// Returns the Redis masters that can lose confirmed messages, each with a cause. Does not read Redis.
+    ///
+    /// Empty if `redis.allow-data-loss` is set.
+    pub fn data_risks(&self) -> Vec<(String, DataRisk)> {
+        durability::data_risks(&self.actors.catalog().storage, &self.memory.nodes())
     }
 
     /// Brings the lag samples of an idle stream up to date, for someone who is about to look at them.

@@ -50,6 +50,7 @@ pub use coordinator::Coordinator;
 pub use data::{DataOperations, DeadLetterQuery};
 pub use groups::GroupAdmin;
 pub use groups::controls::ControlRequest;
+pub use groups::durability::DataRisk;
 pub use health::Health;
 pub use health::access::AccessProblem;
 pub use memory::Memory;

@@ -197,6 +197,9 @@ const MEMORY: &[Metric] = define! {
     Gauge rsc_redis_memory_used_bytes(node) "The memory of a Redis master that counts towards `maxmemory`.";
     Gauge rsc_redis_memory_max_bytes(node) "Its `maxmemory`. Absent if it has none.";
     Gauge rsc_redis_may_evict(node) "1 if its `maxmemory-policy` can evict shards and group metadata.";
+    Gauge rsc_redis_data_at_risk(node, cause)
+        "1 if a new stream would be refused (`NO_APPEND_ONLY_FILE`, `EVICTION`), or the master has lost its \
+         replicas (`REPLICAS_LOST`). Absent otherwise, and with `redis.allow-data-loss`.";
     Gauge rsc_redis_nearly_full_shards(stream, group)
         "Shards that will refuse new messages if Redis fills up further, because of the backlog or dead \
          letters of `group`. Absent if there are none.";

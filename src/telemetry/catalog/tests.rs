@@ -105,7 +105,7 @@ const SECTIONS: &[(&str, &[Metric])] = &[
         RETENTION,
     ),
     (
-        "## Redis memory\n\n\
+        "## Redis memory and durability\n\n\
          From each instance's latest [memory check](../runbooks/redis-full.md). Absent if `INFO` is\n\
          denied.",
         MEMORY,

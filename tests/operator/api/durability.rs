@@ -111,6 +111,36 @@ async fn replica_behind_one_address_is_accepted_and_only_the_doctor_warns() {
 }
 
 #[tokio::test]
+async fn metric_names_each_risk_unless_data_loss_is_allowed() {
+    let redis = RedisServer::start_durable();
+    let daemon = start_refusing(Daemon::redis(&redis));
+    let allowing = Daemon::redis(&redis).long_lease().start();
+    wait_until_checked(&daemon).await;
+    assert_eq!(data_risks(&daemon).await, [""; 0], "a single server that keeps its data");
+
+    let replica = redis.start_replica();
+    for (coordinator, stream) in [(&daemon, "orders"), (&allowing, "logs")] {
+        create(coordinator, stream).await.success();
+        let path = format!("/coord/v1/streams/{stream}/producer-routing");
+        let knows_replica =
+            async || coordinator.api().get(&path).await.success()["replicatedMasters"][0]["replicas"] == 1;
+        wait_until("the coordinator waits for the replica", knows_replica).await;
+    }
+    assert_eq!(data_risks(&daemon).await, [""; 0]);
+
+    replica.kill();
+    redis.exec(&["CONFIG", "SET", "appendonly", "no"]);
+    redis.exec(&["CONFIG", "SET", "maxmemory-policy", "allkeys-lru"]);
+    let expected = ["EVICTION", "NO_APPEND_ONLY_FILE", "REPLICAS_LOST"];
+    wait_until("the metric has all causes", async || data_risks(&daemon).await == expected).await;
+    wait_until("the other coordinator has seen the policy", async || {
+        allowing.api().metric("rsc_redis_may_evict").await > 0.0
+    })
+    .await;
+    assert_eq!(data_risks(&allowing).await, [""; 0]);
+}
+
+#[tokio::test]
 async fn own_cluster_needs_the_file_on_every_master() {
     let cluster = RedisCluster::start();
     let [first, second, third] = cluster.masters()[..] else { panic!("expected three masters") };
@@ -165,13 +195,27 @@ fn on_cluster(seed: &RedisServer) -> DaemonBuilder {
     Daemon::builder(&["--redis-mode", "cluster", "--redis-url", &seed.url()])
 }
 
-/// Returns the details of health's `persistenceProblems`, once the coordinator has read the settings.
+async fn wait_until_checked(daemon: &Daemon) {
+    let is_checked = async || daemon.api().metric("rsc_redis_memory_used_bytes").await > 0.0;
+    wait_until("the coordinator has read the settings of Redis", is_checked).await;
+}
+
+/// Returns the details of health's `persistenceProblems`.
 async fn persistence_warnings(daemon: &Daemon) -> Vec<String> {
-    let api = daemon.api();
-    wait_until("Redis has been checked", async || api.metric("rsc_redis_memory_used_bytes").await > 0.0)
-        .await;
-    let health: Health = api.get("/coord/v1/monitoring/health").await.parse();
+    wait_until_checked(daemon).await;
+    let health: Health = daemon.api().get("/coord/v1/monitoring/health").await.parse();
     health.persistence_problems.into_iter().map(|problem| problem.detail).collect()
+}
+
+/// Returns the causes in `rsc_redis_data_at_risk`, in alphabetical order.
+async fn data_risks(daemon: &Daemon) -> Vec<String> {
+    let body = daemon.api().get("/metrics").await.body;
+    let text = String::from_utf8_lossy(&body);
+    let series = text.lines().filter(|line| line.starts_with("rsc_redis_data_at_risk{"));
+    let cause = |line: &str| Some(line.split_once("cause=\"")?.1.split_once('"')?.0.to_owned());
+    let mut causes: Vec<String> = series.filter_map(cause).collect();
+    causes.sort();
+    causes
 }
 
 async fn wait_until_alone(master: &RedisServer) {

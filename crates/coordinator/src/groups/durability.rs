@@ -1,4 +1,4 @@
-//! Refuses a new stream on a Redis that would lose its messages, and warns of lesser risks (protocol:
+//! Refuses a new stream on a Redis that would lose its messages, and reports such risks (protocol:
 //! "Group lifecycle").
 
 use std::collections::BTreeMap;
@@ -9,6 +9,7 @@ use rsc_actors::storage::Storage;
 use rsc_protocol::problems::Problem;
 use rsc_protocol::{ErrorCode, GroupKey, pluralize};
 use rsc_store::{MemoryUsage, NodeMemory, StoreError, report_progress};
+use serde::Serialize;
 
 use super::default_retention::existing_shards;
 use crate::memory::problems::{eviction_problem, no_limit_problem, persistence_problem};
@@ -18,6 +19,39 @@ const WARNINGS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns the problem with one setting of a node, if it has that problem.
 type Check = fn(&str, &NodeMemory) -> Option<Problem>;
+
+/// Why a master can lose confirmed messages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
+pub enum DataRisk {
+    /// It has no append-only file, so a new stream is refused.
+    NoAppendOnlyFile,
+    /// It can evict shards, so a new stream is refused.
+    Eviction,
+    /// It has lost its replicas.
+    ReplicasLost,
+}
+
+/// Returns the risks of each master, given the latest reading of `nodes`. Empty if data loss is allowed.
+pub(crate) fn data_risks(storage: &Storage, nodes: &BTreeMap<String, NodeMemory>) -> Vec<(String, DataRisk)> {
+    let Some(messages) = storage.store.message_store() else { return Vec::new() };
+    if storage.settings.allow_data_loss {
+        return Vec::new();
+    }
+    let mut risks = Vec::new();
+    for (node, memory) in nodes {
+        risks.extend(refused_settings(node, memory).map(|(risk, _)| (node.clone(), risk)));
+    }
+    risks.extend(messages.masters_without_replicas().into_iter().map(|node| (node, DataRisk::ReplicasLost)));
+    risks
+}
+
+/// Describes the settings of a master for which a new stream is refused.
+fn refused_settings(node: &str, memory: &NodeMemory) -> impl Iterator<Item = (DataRisk, Problem)> {
+    let persistence = persistence_problem(node, memory).map(|problem| (DataRisk::NoAppendOnlyFile, problem));
+    let eviction = eviction_at_limit(node, memory).map(|problem| (DataRisk::Eviction, problem));
+    persistence.into_iter().chain(eviction)
+}
 
 /// Fails if `first_group` would start a stream that has no shard yet, on a Redis that loses messages.
 ///
@@ -54,7 +88,7 @@ pub(super) async fn ensure_durable(
 fn refusal(prefix: &str, nodes: &BTreeMap<String, NodeMemory>) -> Option<CoordinatorError> {
     let mut problems_by_title: BTreeMap<String, Vec<Problem>> = BTreeMap::new();
     for (node, memory) in nodes {
-        for problem in persistence_problem(node, memory).into_iter().chain(eviction_at_limit(node, memory)) {
+        for (_, problem) in refused_settings(node, memory) {
             problems_by_title.entry(problem.title.clone()).or_default().push(problem);
         }
     }

@@ -3,7 +3,7 @@
 pub(crate) mod controls;
 mod create;
 mod default_retention;
-mod durability;
+pub(crate) mod durability;
 mod give_up_order;
 mod reserve;
 mod seek_plan;

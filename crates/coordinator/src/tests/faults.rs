@@ -354,6 +354,10 @@ impl RedisNodes for FaultyStore {
         self.inner_messages().replica_warnings()
     }
 
+    fn masters_without_replicas(&self) -> Vec<String> {
+        self.inner_messages().masters_without_replicas()
+    }
+
     async fn missing_replicas(&self) -> BTreeMap<String, Option<ReplicaShortfall>> {
         self.inner_messages().missing_replicas().await
     }

@@ -27,6 +27,9 @@ pub trait RedisNodes: Send + Sync + 'static {
     /// Returns the masters whose writes do not wait for the replicas that they have or have had.
     fn replica_warnings(&self) -> Vec<ReplicaWarning>;
 
+    /// Returns the names of the masters that have had replicas, and now confirm writes without one.
+    fn masters_without_replicas(&self) -> Vec<String>;
+
     /// Returns Redis's estimate of the memory that `key` takes, in bytes, or 0 if it does not exist.
     ///
     /// # Errors

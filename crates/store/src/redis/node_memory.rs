@@ -44,6 +44,10 @@ impl RedisNodes for RedisStore {
         self.client.replica_warnings()
     }
 
+    fn masters_without_replicas(&self) -> Vec<String> {
+        self.client.masters_without_replicas()
+    }
+
     async fn key_memory(&self, key: &str) -> Result<u64, StoreError> {
         let usage = redis::cmd("MEMORY").arg("USAGE").arg(key).arg("SAMPLES").arg(MEMORY_SAMPLES).to_owned();
         let reply = self.run_command("memory", key, &usage).await?;
