@@ -283,6 +283,7 @@ impl Coordinator {
     }
 
     /// Returns warnings that Redis has lately lost metadata, or would lose messages in a crash or a restart.
+    #[must_use]
     pub fn persistence_problems(&self) -> Vec<Problem> {
         let has_lost_writes = self.actors.catalog().storage.trackers.lost_writes.is_recent();
         let recent_loss = has_lost_writes.then(lost_writes_problem);
@@ -297,6 +298,7 @@ impl Coordinator {
     /// Returns the Redis masters that can lose confirmed messages, each with a cause. Does not read Redis.
     ///
     /// Empty if `redis.allow-data-loss` is set.
+    #[must_use]
     pub fn data_risks(&self) -> Vec<(String, DataRisk)> {
         durability::data_risks(&self.actors.catalog().storage, &self.memory.nodes())
     }

@@ -44,7 +44,8 @@ pub struct Health {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub memory_problems: Vec<MemoryProblem>,
     /// A warning for each Redis master that would lose messages in a crash or a restart, and one for ten
-    /// minutes after this instance has found lost metadata. They do not affect `status`. Absent if there are none.
+    /// minutes after this instance has found lost metadata. They do not affect `status`. Absent if there
+    /// are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub persistence_problems: Vec<crate::problems::Problem>,
     /// Metadata keys that are in the index but do not exist.

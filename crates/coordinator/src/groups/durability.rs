@@ -24,11 +24,11 @@ type Check = fn(&str, &NodeMemory) -> Option<Problem>;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum DataRisk {
-    /// It has no append-only file, so a new stream is refused.
+    /// The master has no append-only file, so a new stream is refused.
     NoAppendOnlyFile,
-    /// It can evict shards, so a new stream is refused.
+    /// The master can evict shards, so a new stream is refused.
     Eviction,
-    /// It has lost its replicas.
+    /// The master has lost its replicas.
     ReplicasLost,
 }
 

@@ -12,8 +12,8 @@ use super::thresholds::{Level, REFUSE_PERCENT, percent};
 /// The order matters: a server that starts with the setting loads the append-only file, and ignores its snapshot.
 pub const ENABLE_APPEND_ONLY_FILE: &str = "On every server, run CONFIG SET appendonly yes and CONFIG SET \
      appendfsync always, and wait until INFO persistence shows aof_rewrite_in_progress:0 and \
-     aof_rewrite_scheduled:0. Only then set them in redis.conf, or a restart loses all data. If your provider \
-     has removed CONFIG, use its console to enable persistence, or to add a replica if there is none";
+     aof_rewrite_scheduled:0. Only then set them in redis.conf, or a restart loses all data. If your \
+     provider has removed CONFIG, use its console to enable persistence, or to add a replica if there is none";
 
 /// Describes a node that is full, is filling up or has no limit, as far as one reading shows that.
 #[must_use]

@@ -63,9 +63,9 @@ pub struct NodeMemory {
 /// What a master has instead of an append-only file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PersistenceGap {
-    /// It has no replica either.
+    /// The master has no replica either.
     NoCopy,
-    /// It has replicas, which it empties if it restarts before one of them has replaced it.
+    /// The master has replicas, which it empties if it restarts before one of them has replaced it.
     OnlyReplicas,
 }
 

@@ -37,7 +37,7 @@ impl RedisServer {
 
 /// A port through which a replica reaches its master, with a delay in each direction.
 ///
-/// What is still on its way when the sender closes the connection is lost, as in a crash.
+/// Data that is still on its way when the sender closes the connection is lost, as in a crash.
 pub struct ReplicationLink {
     port: u16,
     data_delay: Arc<Mutex<Duration>>,

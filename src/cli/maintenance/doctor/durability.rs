@@ -90,8 +90,8 @@ fn check_persistence(address: &str, info: &Info, memory: &NodeMemory, report: &m
         Some(_) => report.warning(
             ID,
             address,
-            "the append-only file is disabled: whenever this server is the master, a restart loses its recent \
-             writes, and erases them on its replicas too",
+            "the append-only file is disabled: whenever this server is the master, a restart loses its \
+             recent writes, and erases them on its replicas too",
             ENABLE_APPEND_ONLY_FILE,
         ),
         None => report.unknown(ID, address, "INFO has no aof_enabled"),
