@@ -130,7 +130,17 @@ fn without_selectors(rules: &[String]) -> Vec<String> {
 /// Returns each required command, and the rules without it.
 fn without_each_command(rules: &[String]) -> Vec<(String, String)> {
     // The last two are required with `redis.wait-replicas`, which has tests of its own.
-    let optional = ["client|setname", "info", "cluster|slots", "cluster|nodes", "asking", "wait", "pexpire"];
+    let optional = [
+        "client|setname",
+        "client|info",
+        "subscribe",
+        "info",
+        "cluster|slots",
+        "cluster|nodes",
+        "asking",
+        "wait",
+        "pexpire",
+    ];
     let rules = without_selectors(rules);
     let commands = rules.iter().filter_map(|rule| rule.strip_prefix('+'));
     let without = |command: &str| {

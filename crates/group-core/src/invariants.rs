@@ -121,7 +121,9 @@ impl Group {
         if !self.has_valid_targets() {
             self.report_invalid_targets(findings);
         }
-        let sizes = || self.targets.values().map(ShardSet::len);
+        // While a rebalance is postponed, the members that wait for it have no target.
+        let is_postponed = self.assignment_epoch < self.group_epoch;
+        let sizes = || self.targets.values().map(ShardSet::len).filter(|size| *size > 0 || !is_postponed);
         let spread = sizes().max().unwrap_or(0) - sizes().min().unwrap_or(0);
         findings.require(spread <= 1, "balanced-target", || format!("target sizes differ by {spread}"));
     }

@@ -147,8 +147,7 @@ impl RedisClient {
 
     /// Returns whether the master of `key` is among the [`Self::replicated_masters`], or is unknown.
     pub fn is_replicated(&self, key: &str, policy: &ReplicaPolicy) -> bool {
-        *policy != ReplicaPolicy::Never
-            && self.cached_owner(key).is_none_or(|node| node.announcement(policy, 0).is_some())
+        *policy != ReplicaPolicy::Never && self.cached_owner(key).is_none_or(|node| node.is_announced(policy))
     }
 
     /// Returns the masters whose replicas the clients of a coordinator with `policy` must watch.
@@ -162,9 +161,31 @@ impl RedisClient {
         self.cached_masters().iter().filter_map(|(slot, node)| node.announcement(policy, *slot)).collect()
     }
 
-    /// Returns the watched masters whose writes do not wait for the replicas that they have or have had.
+    /// Returns what an operator should know about the replicas of the watched masters.
     pub fn replica_warnings(&self) -> Vec<ReplicaWarning> {
-        self.cached_masters().iter().filter_map(|(_, node)| node.replica_warning()).collect()
+        self.cached_masters().iter().flat_map(|(_, node)| node.replica_warnings()).collect()
+    }
+
+    /// Finds out whether distant replicas have made a confirmed `write` to `key` take `duration`, so that
+    /// [`Self::replica_warnings`] can name them. If that was long, `write` is repeated a few times.
+    pub async fn explain_write_duration(
+        &self,
+        key: &str,
+        write: &Cmd,
+        duration: Duration,
+        deadline: Instant,
+    ) {
+        if let Some(node) = self.cached_owner(key) {
+            node.explain_write_duration(duration, write, deadline).await;
+        }
+    }
+
+    /// Returns a command that this user is denied, of those that overhear sentinels behind one address.
+    pub async fn denied_sentinel_command(&self) -> Option<&'static str> {
+        match self {
+            RedisClient::Single(node) => node.denied_sentinel_command().await,
+            RedisClient::Cluster(_) => None,
+        }
     }
 
     /// Returns the names of the watched masters that have had in-sync replicas, and have none now.

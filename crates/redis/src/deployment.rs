@@ -79,6 +79,9 @@ impl Deployment {
                 contact: Contact::default(),
                 expected_claim: parking_lot::Mutex::default(),
                 probe_cache: parking_lot::Mutex::default(),
+                leader: parking_lot::Mutex::default(),
+                confirmed_offsets: parking_lot::Mutex::default(),
+                inbox: None,
             })
         };
         let connections = settings.connections;

@@ -25,6 +25,7 @@ pub use config::tls::{TlsSettings, Trust, client_config, crypto_provider, set_de
 pub use config::url::{RedisUrl, split_urls};
 pub use connection::claim::Claim;
 pub use connection::dial::{Dialer, ServerKind};
+pub use connection::in_sync::Ranking;
 pub use connection::pool::{ConnectionRole, Node};
 pub use connection::reconnect::{Connection, Deadlines, MasterResolver, Reply, Target};
 pub use connection::replica_policy::{ReplicaPolicy, ReplicaWait};

@@ -102,11 +102,7 @@ mod tests {
             routing(3, 7, "", 30_000),
             routing(3, 7, "tok", 29_999),
             ProducerRouting {
-                replicated_masters: vec![ReplicatedMaster {
-                    slot: 0,
-                    replicas: 1,
-                    replication_id: "a".into(),
-                }],
+                replicated_masters: vec![ReplicatedMaster { replicas: 1, ..ReplicatedMaster::default() }],
                 ..routing(3, 7, "tok", 30_000)
             },
             ProducerRouting { wait_replicas: 1, ..routing(3, 7, "tok", 30_000) },

@@ -134,6 +134,11 @@ async fn reports_replication_problems() {
     let report = default_tool(&master).set("redis", "wait-replicas", "0").doctor().await;
     assert_eq!(report.problems(), ["replicas"], "{report:#?}");
     report.expect("replicas", "warning", "a failover can lose acknowledged messages");
+    for (rule, command) in [("-subscribe", "SUBSCRIBE"), ("-client", "CLIENT|INFO")] {
+        master.exec(&["ACL", "SETUSER", "default", rule]);
+        default_tool(&master).doctor().await.expect("replicas", "warning", &format!("{command} is denied"));
+        master.exec(&["ACL", "SETUSER", "default", "+@all"]);
+    }
     master.command::<()>(&["CONFIG", "SET", "min-replicas-to-write", "1"]).await;
     default_tool(&master).doctor().await.expect("replicas", "warning", "the new master refuses writes");
     master.command::<()>(&["CONFIG", "SET", "min-replicas-to-write", "2"]).await;

@@ -17,7 +17,8 @@ fn read(path: &str) -> String {
 }
 
 /// Only needed after `NOSCRIPT`, in a cluster, or with replicas.
-const NOT_EXERCISED: [&str; 5] = ["eval", "cluster|slots", "cluster|nodes", "asking", "wait"];
+const NOT_EXERCISED: [&str; 7] =
+    ["eval", "cluster|slots", "cluster|nodes", "asking", "wait", "subscribe", "client|info"];
 
 /// Returns the rules for `user` in the ACL file.
 fn permissions(user: &str) -> String {

@@ -274,7 +274,11 @@ async fn commands_work_through_sentinels() {
     replica.exec(&["CONFIG", "SET", "min-replicas-to-write", "0"]);
     replica.exec(&["CONFIG", "SET", "replica-priority", "50"]);
     let waiting = tool.clone().set("redis", "wait-replicas", "1");
-    waiting.doctor().await.expect("replicas", "warning", "different priorities");
+    waiting.doctor().await.expect("replicas", "info", "different priorities");
+    replica.exec(&["CONFIG", "SET", "replica-priority", "0"]);
+    let report = tool.doctor().await;
+    report.expect("replicas", "info", "never promoted");
+    assert_eq!(problems(&report), BTreeSet::new(), "{report:#?}");
     replica.exec(&["CONFIG", "SET", "replica-priority", "100"]);
     replica.exec(&["CONFIG", "SET", "repl-diskless-sync", "yes"]);
     replica.exec(&["CONFIG", "SET", "repl-diskless-sync-delay", "5"]);

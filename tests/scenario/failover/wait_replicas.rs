@@ -49,9 +49,9 @@ async fn withholds_unreplicated_grants() {
     assert_eq!(members[0].owned.len(), 6);
     assert_eq!(health(&one.api()).await["status"], "UP");
 
-    redis.cut_replication();
     let mut newcomer = Member::new(&one.api(), &group, "b");
     assert_eq!(newcomer.heartbeat().await.status, Status::Ok);
+    redis.cut_replication();
     let mut old = members.remove(0);
     // On either coordinator, `a` releases three shards and keeps the rest, but `b` gets none.
     for api in [one.api(), other.api(), one.api(), other.api()] {
@@ -127,7 +127,8 @@ async fn dead_replica_does_not_delay_renewals() {
     });
     for task in tasks.collect::<Vec<_>>() {
         let (id, owned) = task.await.unwrap();
-        assert_eq!(owned, if id == "a" { 2 } else { 0 });
+        // A shard is not revoked for a member to which it cannot be granted.
+        assert_eq!(owned, if id == "a" { 4 } else { 0 });
     }
     // Reporting ownership in a join does not bypass the check.
     let group = rsc_protocol::GroupKey::new("orders0", "orders0").unwrap();

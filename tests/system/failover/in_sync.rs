@@ -1,6 +1,7 @@
 //! Which replicas a client waits for, and who vouches for a master that has lost one
 //! (protocol: "In-sync replicas").
 
+use std::collections::HashMap;
 use std::time::Duration;
 
 use rsc_protocol::replicas::ReplicatedMaster;
@@ -117,6 +118,28 @@ async fn replica_that_has_left_the_set_does_not_confirm_for_a_promoted_one() {
 }
 
 #[tokio::test]
+async fn replica_that_is_never_promoted_delays_no_write_but_counts_toward_a_minimum() {
+    let redis = start_servers();
+    redis.server(2).exec(&["CONFIG", "SET", "replica-priority", "0"]);
+    wait_until("the sentinels know the priority", async || {
+        redis.sentinels().all(|sentinel| {
+            let rows: Vec<HashMap<String, String>> =
+                redis.sentinel(sentinel).query(&["SENTINEL", "REPLICAS", redis.name()]);
+            rows.iter().any(|row| row["slave-priority"] == "0")
+        })
+    })
+    .await;
+    let deployment = connect(&redis);
+    let both = ReplicaPolicy::configured(Some(2));
+    assert!(write_with(&deployment, &both, COMMAND_TIMEOUT).await.unconfirmed.is_none());
+
+    redis.pause(2);
+
+    assert!(is_confirmed(&deployment).await);
+    assert!(write_with(&deployment, &both, Duration::from_millis(750)).await.unconfirmed.is_some());
+}
+
+#[tokio::test]
 async fn client_waits_on_a_master_that_was_announced_by_a_slot_that_has_moved() {
     let cluster = RedisCluster::start();
     let settings =
@@ -131,10 +154,11 @@ async fn client_waits_on_a_master_that_was_announced_by_a_slot_that_has_moved() 
     })
     .await;
     let slot = [0, 16_383].into_iter().find(|slot| cluster.master_of_slot(*slot) != master).unwrap();
-    let announced = ReplicatedMaster { slot, replicas: 1, replication_id: "id".to_owned() };
+    let announced =
+        ReplicatedMaster { slot, replicas: 1, replication_id: "id".to_owned(), ..Default::default() };
     cluster.pause(cluster.replica_of(master));
 
-    let policy = ReplicaPolicy::announced(0, &[announced]);
+    let policy = ReplicaPolicy::announced(0, &[announced], Duration::ZERO);
     let written = write_with(&deployment, &policy, Duration::from_millis(750)).await;
 
     assert!(written.unconfirmed.is_some(), "{written:?}");

@@ -7,6 +7,7 @@
 mod defaults;
 mod in_sync;
 mod maintenance;
+mod one_address;
 mod rare_publishers;
 mod servers;
 mod slow_replica;

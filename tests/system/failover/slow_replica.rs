@@ -63,3 +63,21 @@ async fn replica_that_is_just_in_sync_confirms_a_grant() {
 
     wait_until("the consumer has the shard", async || consumer.owned_shards().len() == 1).await;
 }
+
+#[tokio::test]
+async fn health_names_only_the_distant_replica() {
+    let master = RedisServer::start();
+    let _near = master.start_replica();
+    let distant = master.start_distant_replica(Duration::from_millis(80));
+    let daemon = Daemon::redis(&master).long_lease().start();
+
+    let named = format!("ms for 127.0.0.1:{}; ", distant.port());
+    wait_until("health names the replica and the cure", async || {
+        let health = daemon.api().get("/coord/v1/monitoring/health").await.success();
+        let warnings = health["store"]["replicaWarnings"].as_array().cloned().unwrap_or_default();
+        let is_advice =
+            |message: &str| message.contains(&named) && message.contains("attach it to a replica");
+        matches!(&warnings[..], [only] if only["message"].as_str().is_some_and(is_advice))
+    })
+    .await;
+}

@@ -1,6 +1,9 @@
 //! Applies a batch under the group mutex.
 
-use rsc_group_core::{Command, Decision, Write, WriteKind, mutant};
+use std::time::Duration;
+
+use rsc_group_core::{Command, Decision, Loaded, Write, WriteKind, mutant};
+use rsc_protocol::{HeartbeatEpoch, HeartbeatRequest};
 
 use super::batch::{Batch, Committed, Proposal};
 use super::context::Txn;
@@ -20,6 +23,7 @@ pub(super) async fn attempt(txn: &mut Txn<'_>, batch: &mut Batch<'_>) -> Result<
     if let Some(committed) = recover_or_refill(txn, &lock, batch) {
         return Ok(reply::success(txn, batch, committed));
     }
+    check_replicas_before_join(txn, batch).await;
     let proposal = decide(txn, &lock, batch)?;
     let committed = commit(txn, &lock, batch, proposal).await?;
     Ok(reply::success(txn, batch, committed))
@@ -75,6 +79,30 @@ fn recover_or_refill(txn: &mut Txn<'_>, lock: &GroupLock, batch: &mut Batch<'_>)
     Some(Committed::new(decision, None))
 }
 
+/// Finds out whether the replicas lag before a new member joins, and not only from the commit.
+///
+/// Otherwise the join would revoke shards at once, although a failover may be about to undo it.
+async fn check_replicas_before_join(txn: &mut Txn<'_>, batch: &Batch<'_>) {
+    let Some(Loaded { group, .. }) = txn.state.cache.valid() else { return };
+    let is_new = |heartbeat: &HeartbeatRequest| {
+        heartbeat.member_epoch == HeartbeatEpoch::JOIN && !group.targets.contains_key(&heartbeat.member_id)
+    };
+    let mut heartbeats = batch.requests.iter().filter_map(|envelope| envelope.request.as_heartbeat());
+    let takes_shards = !group.targets.is_empty() && heartbeats.any(is_new);
+    if takes_shards
+        && txn.state.replication != Replication::Lagging
+        && txn.env.store.is_replicated(txn.group)
+        && !txn.env.store.replicas_confirm(txn.group, max_replica_wait(txn)).await
+    {
+        txn.state.replication = Replication::Lagging;
+    }
+}
+
+/// A heartbeat can wait for the commit ahead and for its own, and has a third of a lease.
+fn max_replica_wait(txn: &Txn<'_>) -> Duration {
+    txn.state.lease(txn.env.settings) / 6
+}
+
 fn decide(txn: &mut Txn<'_>, lock: &GroupLock, batch: &Batch<'_>) -> Result<Proposal, TxnError> {
     let mut commands = batch.commands();
     if let Some(observed_metadata_version) = txn.state.lost_version {
@@ -114,8 +142,7 @@ async fn commit(
     let (outcome, shortfall) = match lock.renew_if_needed(txn).await {
         Err(not_sent) => (not_sent, None),
         Ok(()) if replicate => {
-            // A heartbeat can wait for the commit ahead and for its own, and has a third of a lease.
-            let max_wait = txn.state.lease(env.settings) / 6;
+            let max_wait = max_replica_wait(txn);
             env.store.commit_replicated(group, &lock.token, &proposal.base, write, max_wait).await
         }
         Ok(()) => (env.store.commit(group, &lock.token, &proposal.base, write).await, None),

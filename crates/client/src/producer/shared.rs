@@ -112,11 +112,12 @@ impl Shared {
         let machine = &mut self.state.lock().machine;
         let now = self.clock.now();
         let actions = machine.handle_all(now, events);
-        if let Some(routing) = machine.last_routing() {
-            self.replication.policy.update(routing.wait_replicas, &routing.replicated_masters);
-        }
         let (sent_at, until) = machine.lease().unwrap_or((now, now));
-        self.metrics.age.set(now.saturating_sub(sent_at).as_secs_f64());
+        let age = now.saturating_sub(sent_at);
+        if let Some(routing) = machine.last_routing() {
+            self.replication.policy.update(routing.wait_replicas, &routing.replicated_masters, age);
+        }
+        self.metrics.age.set(age.as_secs_f64());
         self.metrics.valid_for.set(until.saturating_sub(now).as_secs_f64());
         (actions, machine.next_wakeup().saturating_sub(now))
     }

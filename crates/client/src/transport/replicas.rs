@@ -1,6 +1,7 @@
 //! Holds what the coordinator has said about the replicas of Redis (protocol: "Replicas").
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use rsc_protocol::replicas::ReplicatedMaster;
@@ -20,9 +21,9 @@ impl AnnouncedPolicy {
         self.0.lock().minimum()
     }
 
-    /// Applies the `waitReplicas` and `replicatedMasters` of a response.
-    pub(crate) fn update(&self, minimum: u32, masters: &[ReplicatedMaster]) {
-        let announced = ReplicaPolicy::announced(minimum, masters);
+    /// Applies the `waitReplicas` and `replicatedMasters` of a response that was asked for `age` ago.
+    pub(crate) fn update(&self, minimum: u32, masters: &[ReplicatedMaster], age: Duration) {
+        let announced = ReplicaPolicy::announced(minimum, masters, age);
         let mut policy = self.0.lock();
         if **policy != announced {
             *policy = Arc::new(announced);

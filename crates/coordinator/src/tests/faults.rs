@@ -218,6 +218,11 @@ impl MetadataStore for FaultyStore {
         self.inner.is_replicated(group)
     }
 
+    /// The faults strike just after this check.
+    async fn replicas_confirm(&self, _: &GroupKey, _: Duration) -> bool {
+        true
+    }
+
     fn replicated_masters(&self) -> Vec<ReplicatedMaster> {
         self.inner.replicated_masters()
     }

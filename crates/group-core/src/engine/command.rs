@@ -84,7 +84,7 @@ pub struct Context {
     /// False for one lease after a Redis clock jump. Suspends grants, keeps corrections open and
     /// restarts waits for routing leases.
     pub may_grant: bool,
-    /// False while replicas lag (`wait-replicas`). Suspends only grants.
+    /// False while replicas lag. Suspends grants, and the rebalance for a new member.
     pub replicas_in_sync: bool,
     /// Whether the instance has too little CPU time. A member that loses its lease then gets a longer one.
     pub is_overloaded: bool,

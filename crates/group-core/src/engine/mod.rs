@@ -72,6 +72,7 @@ pub fn decide_with_long_polls(
     controls::end_pauses(&mut txn);
     reconcile::update_target_assignment(&mut txn);
     correction::finish_if_complete(&mut txn);
+    reconcile::resume_rebalance(&mut txn);
     let (replies, long_poll_responses) =
         build_replies(&mut txn, &before.group, commands, outcomes, long_polls);
     longest_lease::store_if_absent(&mut txn);

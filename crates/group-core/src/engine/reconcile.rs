@@ -42,12 +42,43 @@ fn may_grant(txn: &GroupTxn<'_>) -> bool {
 ///
 /// Besides changes in this transaction, this repairs targets left by another implementation.
 pub(crate) fn update_target_assignment(txn: &mut GroupTxn<'_>) {
-    let is_behind = txn.group.assignment_epoch < txn.group.group_epoch;
     let known_valid = txn.only_touched_members_changed() || (txn.is_idle() && !txn.metadata_changed);
     debug_assert!(!known_valid || txn.group.has_valid_targets(), "a previous decision left invalid targets");
-    let is_outdated = txn.membership_changed || txn.backlog_changed || is_behind;
+    let is_outdated = txn.membership_changed || txn.backlog_changed || is_rebalance_due(txn);
     if is_outdated || !(known_valid || txn.group.has_valid_targets()) {
         compute_target_assignment(txn);
+    }
+}
+
+/// Gives the members their share who have waited for the end of a correction.
+pub(crate) fn resume_rebalance(txn: &mut GroupTxn<'_>) {
+    if is_rebalance_due(txn) {
+        compute_target_assignment(txn);
+    }
+}
+
+fn is_rebalance_due(txn: &GroupTxn<'_>) -> bool {
+    txn.group.assignment_epoch < txn.group.group_epoch && !is_near_failover(txn)
+}
+
+/// Returns whether Redis may be about to lose writes, or has just lost some. No shard is granted meanwhile.
+fn is_near_failover(txn: &GroupTxn<'_>) -> bool {
+    !txn.context.replicas_in_sync || txn.group.is_correcting()
+}
+
+/// Returns those of `members` among whom the shards are divided now.
+///
+/// A shard that is revoked for a new member would have no owner until it can be granted, which after a failover
+/// takes over a lease. The members that have no target yet therefore wait, while any other has a shard to lose.
+fn sharing_members<'m>(txn: &GroupTxn<'_>, members: &[&'m str]) -> Vec<&'m str> {
+    let has_target = |id: &&str| txn.group.targets.get(*id).is_some_and(|target| !target.is_empty());
+    let owns_shards =
+        |id: &str| txn.member(id).is_some_and(|member| member.iter_ownership().next().is_some());
+    let incumbents = || members.iter().copied().filter(has_target);
+    if is_near_failover(txn) && incumbents().any(owns_shards) {
+        incumbents().collect()
+    } else {
+        members.to_vec()
     }
 }
 
@@ -72,14 +103,19 @@ fn compute_target_assignment(txn: &mut GroupTxn<'_>) {
         .filter(|(_, member)| member.state.is_assignable())
         .map(|(id, _)| id.as_str())
         .collect();
-    let targets = assignor::assign_for_group(
+    let sharing = sharing_members(txn, &members);
+    let mut targets = assignor::assign_for_group(
         group,
         &txn.returning,
         &group.targets,
-        &members,
+        &sharing,
         group.assignable_shards(),
         &tiers(txn, &members),
     );
+    let is_postponed = sharing.len() < members.len();
+    for waiting in members.iter().filter(|id| is_postponed && sharing.binary_search(id).is_err()) {
+        targets.insert((*waiting).to_owned(), ShardSet::new());
+    }
     let members = members.len();
     if !txn.membership_changed && targets != group.targets {
         txn.change_membership();
@@ -99,6 +135,11 @@ fn compute_target_assignment(txn: &mut GroupTxn<'_>) {
     if txn.group.assignment_epoch != txn.group.group_epoch {
         txn.bump_version();
         txn.group.assignment_epoch = txn.group.group_epoch;
+    }
+    if is_postponed {
+        // The difference tells every coordinator that a rebalance is still to come.
+        txn.bump_version();
+        txn.group.group_epoch += 1;
     }
 }
 

@@ -112,9 +112,10 @@ impl<'c> GroupTxn<'c> {
 
     /// Returns a new group epoch for a change that leaves the same members, and so the same targets.
     pub(crate) fn next_epoch_with_same_targets(&mut self) -> Epoch {
-        if self.group.assignment_epoch == self.group.group_epoch {
-            self.group.assignment_epoch += 1;
+        if self.group.assignment_epoch < self.group.group_epoch {
+            return self.change_membership();
         }
+        self.group.assignment_epoch += 1;
         self.next_epoch()
     }
 

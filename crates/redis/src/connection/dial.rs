@@ -2,13 +2,13 @@
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use redis::aio::MultiplexedConnection;
-use redis::{AsyncConnectionConfig, ErrorKind, RedisError, RedisResult, Value};
+use redis::{AsyncConnectionConfig, ErrorKind, ProtocolVersion, RedisError, RedisResult, Value};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::runtime::Handle;
@@ -20,8 +20,12 @@ use crate::config::address::{Address, Endpoint};
 use crate::config::login::{Login, Password};
 use crate::config::tls::Tls;
 use crate::connection::claim::Claim;
+use crate::connection::hello::Inbox;
+use crate::connection::lost_writes::ConfirmedOffsets;
+use crate::connection::master_info::ServerProcess;
 use crate::connection::probe;
 use crate::connection::probe::{CachedProbe, ProbeResult};
+use crate::connection::reconnect::Connection;
 use crate::connection::socket::{self, Contact, FirstLine, LastRead, Monitored, Stage};
 use crate::dns;
 use crate::error::{
@@ -79,6 +83,12 @@ pub struct Dialer {
     pub(crate) expected_claim: Mutex<Option<Claim>>,
     /// Recent probe results. A successful connection clears the entry for its address.
     pub(crate) probe_cache: Mutex<HashMap<Address, CachedProbe>>,
+    /// The connection whose server all others must reach, because their address can lead to two masters.
+    pub(crate) leader: Mutex<Weak<Connection>>,
+    /// Shared by the masters of a cluster, which replace each other.
+    pub(crate) confirmed_offsets: Mutex<ConfirmedOffsets>,
+    /// Receives the messages of subscriptions. It makes connections use RESP3.
+    pub(crate) inbox: Option<Inbox>,
 }
 
 /// A newly opened connection.
@@ -86,6 +96,7 @@ pub(crate) struct Established {
     pub(crate) connection: MultiplexedConnection,
     pub(crate) driver: Driver,
     pub(crate) last_read: LastRead,
+    pub(crate) process: ServerProcess,
 }
 
 /// The task that performs a connection's socket I/O. Aborted on drop.
@@ -110,6 +121,26 @@ impl Drop for Driver {
 }
 
 impl Dialer {
+    /// Returns a dialer for the same servers, whose connections deliver messages to `inbox`.
+    pub(super) fn for_subscriptions(&self, inbox: Inbox) -> Self {
+        Dialer {
+            login: self.login.clone(),
+            client_name: self.client_name.clone(),
+            tls: self.tls.clone(),
+            runtime: self.runtime.clone(),
+            scripts: Vec::new(),
+            suppress_warnings: Arc::clone(&self.suppress_warnings),
+            last_failure: Mutex::default(),
+            contact: self.contact.clone(),
+            expected_claim: Mutex::default(),
+            probe_cache: Mutex::default(),
+            leader: Mutex::default(),
+            confirmed_offsets: Mutex::default(),
+            inbox: Some(inbox),
+            ..*self
+        }
+    }
+
     /// Opens a connection. For TCP, `resolved` is the result of [`Self::resolve`].
     ///
     /// Once the settings have worked, a TLS error is transient: during a rotation, a server can get its
@@ -242,7 +273,7 @@ impl Dialer {
             }
         };
         let connection = &mut established.connection;
-        self.within_timeout(endpoint, self.initialize(connection, endpoint)).await??;
+        established.process = self.within_timeout(endpoint, self.initialize(connection, endpoint)).await??;
         self.within_timeout(endpoint, self.check_claim(connection, endpoint)).await??;
         // Not earlier: Redis disconnects an unauthenticated client that sends a long script, which
         // can discard its `NOAUTH` reply.
@@ -355,19 +386,24 @@ impl Dialer {
         S: Unpin + AsyncRead + AsyncWrite + Send + 'static,
     {
         // The file may be unreadable only while it is being replaced.
-        let login = self
+        let mut login = self
             .login
             .current()
             .map_err(|error| ErrorDetail::new(Cause::PasswordFile(error)).unavailable())?;
         // Each step of connecting and each request has its own time limit.
-        let config = AsyncConnectionConfig::new()
+        let mut config = AsyncConnectionConfig::new()
             .set_response_timeout(None)
             .set_connection_timeout(None)
             .set_pipeline_buffer_size(MAX_QUEUED_REQUESTS);
+        if let Some(inbox) = &self.inbox {
+            login = login.set_protocol(ProtocolVersion::RESP3);
+            config = config.set_push_sender(inbox.clone());
+        }
         let (socket, last_read) = Monitored::new(socket, first_line.clone(), self.contact.clone());
         let (connection, driver) =
             self.step(endpoint, MultiplexedConnection::new_with_config(&login, socket, config)).await?;
-        Ok(Established { connection, driver: Driver(tokio::spawn(driver)), last_read })
+        let driver = Driver(tokio::spawn(driver));
+        Ok(Established { connection, driver, last_read, process: ServerProcess::default() })
     }
 
     /// Selects the database, names the connection and checks the server's mode.
@@ -378,7 +414,7 @@ impl Dialer {
         &self,
         connection: &mut MultiplexedConnection,
         endpoint: &Endpoint,
-    ) -> Result<(), RedisClientError> {
+    ) -> Result<ServerProcess, RedisClientError> {
         let mut pipeline = redis::pipe();
         let needs_select = self.login.database != 0;
         if needs_select {
@@ -414,13 +450,15 @@ impl Dialer {
         {
             return Err(self.not_redis(endpoint, Some(reply_text(&reply))));
         }
-        let mut mode = match replies.next() {
-            Some(Ok(info)) => parse_mode(&text(info).unwrap_or_default()),
+        let info = match replies.next() {
+            Some(Ok(info)) => text(info).unwrap_or_default(),
             Some(Err(error)) if self.reply_class(&error) == Some(ReplyClass::LoggedOut) => {
                 return Err(self.connect_error(error, endpoint));
             }
-            Some(Err(_)) | None => None,
+            Some(Err(_)) | None => String::new(),
         };
+        let process = ServerProcess::parse(&info, Instant::now());
+        let mut mode = parse_mode(&info);
         let needs_master = self.kind == ServerKind::Master;
         // The third reply exists only if `ROLE` was sent.
         let mut role = match replies.next() {
@@ -435,7 +473,7 @@ impl Dialer {
         self.check_mode(mode.as_deref(), endpoint)?;
         match role.filter(|role| needs_master && role != "master") {
             Some(role) => Err(ErrorDetail::at(endpoint, Cause::NotMaster(role)).unavailable()),
-            None => Ok(()),
+            None => Ok(process),
         }
     }
 

@@ -1,9 +1,45 @@
-//! Reads a master's replicas from its reply to `INFO replication`.
+//! Reads what a master says about itself and its replicas in `INFO`.
+
+use std::time::Duration;
 
 use redis::Cmd;
+use tokio::time::Instant;
 
 /// A replica acknowledges every second. One that is silent for longer than this may be cut off.
-pub(super) const MAX_LAG_SECONDS: u64 = 2;
+pub(super) const MAX_LAG: Duration = Duration::from_secs(2);
+
+/// A server's process, according to the `INFO server` with which a connection begins.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ServerProcess {
+    /// Changes with every restart. Empty if the server does not say.
+    pub(super) run_id: String,
+    /// Its uptime, and when that was received.
+    uptime: Option<(Duration, Instant)>,
+}
+
+impl ServerProcess {
+    pub(super) fn parse(text: &str, received_at: Instant) -> Self {
+        let field = |name: &str| text.lines().find_map(|line| line.strip_prefix(name));
+        let uptime = field("uptime_in_seconds:").and_then(|seconds| seconds.parse().ok());
+        ServerProcess {
+            run_id: field("run_id:").unwrap_or_default().to_owned(),
+            uptime: uptime.map(|seconds| (Duration::from_secs(seconds), received_at)),
+        }
+    }
+
+    /// Returns whether both have identified themselves, as two servers. One that is busy with a script does not.
+    pub(super) fn differs_from(&self, other: &ServerProcess) -> bool {
+        !self.run_id.is_empty() && !other.run_id.is_empty() && self.run_id != other.run_id
+    }
+
+    /// Returns whether it had started by `time`, or does not say.
+    pub(super) fn was_running_at(&self, time: Instant) -> bool {
+        // Redis subtracts whole seconds, so the uptime can be a second too high.
+        self.uptime.is_none_or(|(uptime, received_at)| {
+            received_at.saturating_duration_since(time) <= uptime.saturating_sub(Duration::from_secs(1))
+        })
+    }
+}
 
 /// A master's reply to `INFO replication`.
 #[derive(Debug, Default)]
@@ -11,10 +47,19 @@ pub(crate) struct MasterInfo<'a> {
     /// Changes whenever a server becomes the master, by a promotion or a restart.
     pub(super) replication_id: &'a str,
     pub(super) offset: u64,
+    /// Where it has left the history that it was promoted from, or has restarted from.
+    pub(super) fork: Option<Fork<'a>>,
     /// Whether it keeps a backlog for replicas. It does after a promotion, and for an hour after its last
     /// replica has left.
     pub(super) has_backlog: bool,
-    pub(super) replicas: Vec<Replica<'a>>,
+    pub(super) replicas: Vec<ListedReplica<'a>>,
+}
+
+/// The end of the part of an earlier master's history that a master has.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Fork<'a> {
+    pub(super) replication_id: &'a str,
+    pub(super) offset: u64,
 }
 
 /// A place in one master's replication stream.
@@ -26,12 +71,12 @@ pub(super) struct Position {
 
 /// A replica that is connected to the master.
 #[derive(Debug)]
-pub(super) struct Replica<'a> {
+pub(super) struct ListedReplica<'a> {
     pub(super) host: &'a str,
     pub(super) port: &'a str,
     /// `false` while the master sends it a full copy of its data.
     pub(super) is_online: bool,
-    /// 0 until its first acknowledgement on this connection.
+    /// 0 until its first acknowledgement on this connection, and if the master reports no offsets.
     pub(super) offset: u64,
     pub(super) lag_seconds: u64,
 }
@@ -46,17 +91,30 @@ impl<'a> MasterInfo<'a> {
     pub(crate) fn parse(text: &'a str) -> Option<Self> {
         let mut is_master = false;
         let mut info = MasterInfo::default();
+        let mut earlier_id = None;
+        let mut first_own_offset = None;
         for (name, value) in text.lines().filter_map(|line| line.split_once(':')) {
             match name {
                 "role" => is_master = value == "master",
                 "master_replid" => info.replication_id = value,
                 "master_repl_offset" => info.offset = value.parse().unwrap_or(0),
+                "master_replid2" => earlier_id = Some(value),
+                // It is -1 if there is no earlier history.
+                "second_repl_offset" => first_own_offset = value.parse::<u64>().ok(),
                 "repl_backlog_active" => info.has_backlog = value == "1",
-                _ if name.starts_with("slave") => info.replicas.extend(Replica::parse(value)),
+                _ if name.starts_with("slave") => info.replicas.extend(ListedReplica::parse(value)),
                 _ => {}
             }
         }
+        let fork = earlier_id.zip(first_own_offset);
+        info.fork =
+            fork.map(|(replication_id, offset)| Fork { replication_id, offset: offset.saturating_sub(1) });
         is_master.then_some(info)
+    }
+
+    /// Returns whether the offsets mean anything. Some servers leave them at 0, or leave them out.
+    pub(super) fn has_offsets(&self) -> bool {
+        self.offset > 0
     }
 
     /// Counts the replicas that the master has heard from recently.
@@ -75,45 +133,46 @@ impl<'a> MasterInfo<'a> {
     }
 
     /// Counts the replicas that have acknowledged `offset`.
-    pub(super) fn replicas_at(&self, offset: u64) -> u32 {
-        let count = self.online_replicas().filter(|replica| replica.offset >= offset).count();
-        u32::try_from(count).unwrap_or(u32::MAX)
+    pub(super) fn replicas_at(&self, offset: u64) -> usize {
+        self.online_replicas().filter(|replica| replica.offset >= offset).count()
     }
 
     /// Returns an offset that follows the writes for which a `WAIT` before this reply has returned `count`.
     ///
     /// `WAIT` does not name the replicas that it has counted, but they are those with the highest offsets.
-    pub(super) fn offset_confirmed_by(&self, count: u32) -> Option<u64> {
+    pub(super) fn offset_confirmed_by(&self, count: usize) -> Option<u64> {
         let mut offsets: Vec<u64> = self.online_replicas().map(|replica| replica.offset).collect();
         offsets.sort_unstable();
-        offsets.into_iter().nth_back(usize::try_from(count).ok()?.checked_sub(1)?)
+        offsets.into_iter().nth_back(count.checked_sub(1)?).filter(|offset| *offset > 0)
     }
 
     /// Returns the addresses of the replicas that have not reached `position`, or else of the silent ones.
     pub(super) fn slow_replicas(&self, position: Option<&Position>) -> Vec<String> {
-        let is_slow = |replica: &&Replica<'_>| match position {
+        let is_slow = |replica: &&ListedReplica<'_>| match position {
             Some(position) => replica.offset < position.offset,
             None => replica.is_silent(),
         };
-        self.online_replicas().filter(is_slow).map(Replica::address).collect()
+        self.online_replicas().filter(is_slow).map(ListedReplica::address).collect()
     }
 
-    fn online_replicas(&self) -> impl Iterator<Item = &Replica<'a>> {
+    fn online_replicas(&self) -> impl Iterator<Item = &ListedReplica<'a>> {
         self.replicas.iter().filter(|replica| replica.is_online)
     }
 }
 
-impl<'a> Replica<'a> {
+impl<'a> ListedReplica<'a> {
     /// Parses a value such as `ip=10.0.0.2,port=6379,state=online,offset=42,lag=0`.
     fn parse(value: &'a str) -> Option<Self> {
         let field = |name: &str| value.split(',').find_map(|field| field.strip_prefix(name));
-        Some(Replica {
+        let offset = field("offset=").and_then(|offset| offset.parse().ok());
+        // Dragonfly has no offset, and its lag counts writes. Redis reads two clocks, so its lag can be -1.
+        let lag_seconds = offset.and(field("lag=")).and_then(|lag| lag.parse().ok());
+        Some(ListedReplica {
             host: field("ip=")?,
             port: field("port=")?,
-            is_online: field("state=")? == "online",
-            offset: field("offset=")?.parse().ok()?,
-            // Redis reads two clocks, so the lag can be -1 just after a second has begun.
-            lag_seconds: u64::try_from(field("lag=")?.parse::<i64>().ok()?).unwrap_or(0),
+            is_online: matches!(field("state=")?, "online" | "stable_sync"),
+            offset: offset.unwrap_or(0),
+            lag_seconds: lag_seconds.unwrap_or(0),
         })
     }
 
@@ -122,7 +181,7 @@ impl<'a> Replica<'a> {
     }
 
     pub(super) fn is_silent(&self) -> bool {
-        self.lag_seconds > MAX_LAG_SECONDS
+        self.lag_seconds > MAX_LAG.as_secs()
     }
 }
 

@@ -2,7 +2,10 @@
 
 pub(crate) mod claim;
 pub(crate) mod dial;
-mod in_sync;
+mod distance;
+pub(crate) mod hello;
+pub(crate) mod in_sync;
+pub(crate) mod lost_writes;
 pub(crate) mod master_info;
 pub(crate) mod pool;
 pub(crate) mod probe;

@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use redis::Cmd;
@@ -10,11 +11,13 @@ use rsc_protocol::replicas::{ReplicaWarning, ReplicatedMaster};
 use tokio::time::Instant;
 
 use super::dial::{Dialer, ServerKind};
+use super::hello::Listener;
 use super::reconnect::{Connection, Deadlines, Target};
 use super::replica_policy::{OnlyMaster, Placement, ReplicaPolicy, ReplicaWait};
 use super::replication::{NodeReplies, Rounds};
 use super::runtime::{self, LocalRuntime};
 use super::witness::Witness;
+use crate::error::CommandError;
 
 /// Selects which of a server's connections carries a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,7 +55,7 @@ impl Node {
         let witness = match target {
             Target::Master(sentinels) => Witness::Sentinels(Arc::clone(sentinels)),
             Target::Server(_) if dialer.kind == ServerKind::ClusterNode => {
-                Witness::Cluster(Arc::clone(&bulk))
+                Witness::Cluster(Arc::clone(&bulk), Mutex::default())
             }
             Target::Server(_) => Witness::None,
         };
@@ -60,7 +63,7 @@ impl Node {
             pool: (0..connections).map(|_| connection()).collect(),
             thread_local: Mutex::default(),
             bulk,
-            rounds: Arc::new(Rounds::new(connection(), witness)),
+            rounds: Arc::new(Rounds::new(Connection::leading(Arc::clone(dialer), target.clone()), witness)),
             blocking: Mutex::default(),
             dialer: Arc::clone(dialer),
             target: target.clone(),
@@ -115,8 +118,32 @@ impl Node {
         self.rounds.watch.announcement(slot)
     }
 
-    pub(crate) fn replica_warning(&self) -> Option<ReplicaWarning> {
-        self.rounds.watch.warning(self.target.to_string())
+    /// Returns whether there is an [`Self::announcement`].
+    pub(crate) fn is_announced(&self, policy: &ReplicaPolicy) -> bool {
+        self.rounds.engage(policy, &OnlyMaster);
+        self.rounds.watch.is_announced()
+    }
+
+    pub(crate) fn replica_warnings(&self) -> Vec<ReplicaWarning> {
+        let risks = self.rounds.watch.risks();
+        risks.iter().map(|risk| risk.warning(self.target.to_string())).collect()
+    }
+
+    /// See [`RedisClient::explain_write_duration`](crate::RedisClient::explain_write_duration).
+    pub(crate) async fn explain_write_duration(&self, duration: Duration, write: &Cmd, deadline: Instant) {
+        // `WAIT` blocks its connection, so it gets one of its own. That opens only if it is used.
+        let connection = Arc::new(Connection::quiet(Arc::clone(&self.dialer), self.target.clone()));
+        self.rounds.watch.explain_duration(duration, write, &connection, deadline).await;
+    }
+
+    /// See [`RedisClient::denied_sentinel_command`](crate::RedisClient::denied_sentinel_command).
+    pub(crate) async fn denied_sentinel_command(&self) -> Option<&'static str> {
+        let is_denied = |error: &CommandError| matches!(error, CommandError::Rejected(error) if error.is_permission_denied());
+        match Listener::subscribe(&self.bulk).await {
+            Err(error) if is_denied(&error) => Some("SUBSCRIBE"),
+            Ok(listener) if listener.server_address.as_ref().is_err_and(is_denied) => Some("CLIENT|INFO"),
+            Ok(_) | Err(_) => None,
+        }
     }
 
     pub(crate) fn has_lost_replicas(&self) -> bool {

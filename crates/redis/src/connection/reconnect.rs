@@ -26,6 +26,8 @@ use tokio::runtime::Handle;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::dial::{Dialer, Driver, Established};
+use super::in_sync::Ranking;
+use super::master_info::ServerProcess;
 use super::socket::LastRead;
 use super::witness::Testimony;
 use crate::config::address::{Address, Endpoint};
@@ -145,8 +147,11 @@ pub trait MasterResolver: fmt::Debug + fmt::Display + Send + Sync {
     /// Returns the master's address, or fails within a limited time.
     fn resolve(&self) -> BoxFuture<'_, Result<Address, RedisClientError>>;
 
-    /// Counts the master's replicas that are not known to be down, or fails within a limited time.
-    fn running_replicas(&self) -> BoxFuture<'_, Result<usize, RedisClientError>>;
+    /// Returns how each sentinel has last ranked the master's replicas.
+    fn rankings(&self) -> Vec<Ranking>;
+
+    /// Updates the [`Self::rankings`], or fails within a limited time.
+    fn refresh_rankings(&self) -> BoxFuture<'_, Result<(), RedisClientError>>;
 
     /// Says when a majority last heard from `master` and named it. Ends within a limited time.
     fn testify<'a>(&'a self, master: &'a Endpoint) -> BoxFuture<'a, Testimony>;
@@ -177,6 +182,8 @@ pub struct Connection {
     target: Target,
     /// Whether failures to connect are left to the caller to report.
     is_quiet: bool,
+    /// Whether it must reach the same server as the dialer's [leader](Dialer::leader).
+    follows_leader: bool,
     inner: Mutex<Inner>,
 }
 
@@ -185,10 +192,21 @@ struct Inner {
     state: State,
     /// Number of connections opened so far.
     generation: u64,
+    /// The server of the latest of them.
+    process: Arc<ServerProcess>,
     /// Limits the warning to one per outage.
     failure_logged: bool,
     /// The host for whose addresses the running attempt is waiting.
     awaited_host: Option<String>,
+}
+
+impl Inner {
+    fn open(&self) -> Option<&Active> {
+        match &self.state {
+            State::Connected(active) if !active.driver.is_finished() => Some(active),
+            _ => None,
+        }
+    }
 }
 
 #[derive(Default)]
@@ -217,6 +235,15 @@ struct Active {
     generation: u64,
 }
 
+/// The server at the other end of an open connection.
+#[derive(Debug)]
+pub(super) struct Peer {
+    pub(super) endpoint: Endpoint,
+    pub(super) process: Arc<ServerProcess>,
+    /// See [`Connection::generation`].
+    pub(super) generation: u64,
+}
+
 impl fmt::Debug for Connection {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.debug_struct("Connection").field("target", &self.target).finish_non_exhaustive()
@@ -231,6 +258,7 @@ impl Connection {
             dialer,
             target,
             is_quiet: false,
+            follows_leader: true,
             inner: Mutex::default(),
         }
     }
@@ -243,6 +271,32 @@ impl Connection {
     /// Like [`Connection::new`], but driven by `runtime`.
     pub(crate) fn on_runtime(runtime: Handle, dialer: Arc<Dialer>, target: Target) -> Self {
         Connection { runtime, ..Connection::new(dialer, target) }
+    }
+
+    /// Like [`Connection::new`], but may reach any master at its address.
+    pub(super) fn leading(dialer: Arc<Dialer>, target: Target) -> Self {
+        Connection { follows_leader: false, ..Connection::new(dialer, target) }
+    }
+
+    /// Returns a new connection to the same address, which may reach another master there.
+    pub(super) fn scout(&self) -> Self {
+        Connection { is_quiet: true, ..Connection::leading(Arc::clone(&self.dialer), self.target.clone()) }
+    }
+
+    /// Continues on the socket of `scout`, if that is open. No request may be in flight.
+    pub(super) fn take_over(&self, scout: &Connection) {
+        let State::Connected(active) = std::mem::take(&mut scout.inner.lock().state) else { return };
+        let process = scout.last_process();
+        let mut inner = self.inner.lock();
+        if !matches!(inner.state, State::Connecting(_)) {
+            inner.generation += 1;
+            inner.process = process;
+            inner.state = State::Connected(Active { generation: inner.generation, ..active });
+        }
+    }
+
+    pub(super) fn dialer(&self) -> &Arc<Dialer> {
+        &self.dialer
     }
 
     pub(crate) fn runtime(&self) -> &Handle {
@@ -266,12 +320,25 @@ impl Connection {
         self.inner.lock().generation
     }
 
-    /// Returns the endpoint and the [generation](Self::generation) of the connection, if it is open.
-    pub(super) fn peer(&self) -> Option<(Endpoint, u64)> {
-        match &self.inner.lock().state {
-            State::Connected(active) => Some((active.endpoint.clone(), active.generation)),
-            _ => None,
-        }
+    /// Returns `None` unless the connection is open.
+    pub(super) fn peer(&self) -> Option<Peer> {
+        let inner = self.inner.lock();
+        let endpoint = inner.open()?.endpoint.clone();
+        Some(Peer { endpoint, process: Arc::clone(&inner.process), generation: inner.generation })
+    }
+
+    /// Returns the server that the connection has last been opened to.
+    pub(super) fn last_process(&self) -> Arc<ServerProcess> {
+        Arc::clone(&self.inner.lock().process)
+    }
+
+    /// Returns whether this connection may use the server of `process`. Any will do while the leader has none.
+    fn may_use(&self, process: &ServerProcess) -> bool {
+        let leader = self.dialer.leader.lock().upgrade().filter(|_| self.follows_leader);
+        leader.is_none_or(|leader| {
+            let leader = leader.inner.lock();
+            leader.open().is_none() || !leader.process.differs_from(process)
+        })
     }
 
     /// Opens the connection unless it is already open.
@@ -377,12 +444,14 @@ impl Connection {
         let attempt = {
             let mut inner = self.inner.lock();
             match &inner.state {
-                State::Connected(active) if self.is_trusted(active) => return Ok(active.clone()),
+                State::Connected(active) if self.is_trusted(active) && self.may_use(&inner.process) => {
+                    return Ok(active.clone());
+                }
                 State::Connecting(attempt) => attempt.clone(),
                 State::Failed { error, until } if Instant::now() < *until => return Err(error.clone()),
                 State::Connected(_) | State::Unconnected | State::Failed { .. } => {
                     let doubtful = match std::mem::take(&mut inner.state) {
-                        State::Connected(active) => Some(active),
+                        State::Connected(active) if self.may_use(&inner.process) => Some(active),
                         _ => None,
                     };
                     let task = self.runtime.spawn(Arc::clone(self).check_or_connect(doubtful));
@@ -438,7 +507,7 @@ impl Connection {
         metrics::counter!("rsc_redis_connect_total", "outcome" => outcome).increment(1);
         let mut inner = self.inner.lock();
         match result {
-            Ok((Established { connection, driver, last_read }, endpoint)) => {
+            Ok((Established { connection, driver, last_read, process }, endpoint)) => {
                 if (inner.generation > 0 || inner.failure_logged) && !self.is_quiet {
                     tracing::info!(address = %endpoint, "reconnected to redis");
                 } else {
@@ -447,6 +516,7 @@ impl Connection {
                 inner.failure_logged = false;
                 inner.generation += 1;
                 let driver = Arc::new(driver);
+                inner.process = Arc::new(process);
                 let active = Active { connection, driver, last_read, endpoint, generation: inner.generation };
                 inner.state = State::Connected(active.clone());
                 Ok(active)
@@ -471,7 +541,8 @@ impl Connection {
             Target::Master(resolver) => Endpoint::Tcp(resolver.resolve().await?),
         };
         match self.resolve_and_dial(&endpoint).await {
-            Ok(established) => Ok((established, endpoint)),
+            Ok(established) if self.may_use(&established.process) => Ok((established, endpoint)),
+            Ok(_) => Err(self.unavailable(Cause::OtherMaster)),
             Err(RedisClientError::Unavailable(detail)) if matches!(self.target, Target::Master(_)) => {
                 Err(detail.hint(Hint::MapAddress(endpoint.to_string()), self.names()).unavailable())
             }

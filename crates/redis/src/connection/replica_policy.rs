@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use rsc_protocol::replicas::ReplicatedMaster;
+use tokio::time::Instant;
 
 /// The meaning of `redis.wait-replicas` for one process.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -21,6 +22,8 @@ pub enum ReplicaPolicy {
         minimum: u32,
         /// The masters that have replicas.
         masters: Vec<ReplicatedMaster>,
+        /// When the client asked for them.
+        requested_at: Instant,
     },
 }
 
@@ -34,13 +37,15 @@ impl ReplicaPolicy {
         }
     }
 
-    /// Returns the policy of a client that has received these `waitReplicas` and `replicatedMasters`.
+    /// Returns the policy of a client that asked for these `waitReplicas` and `replicatedMasters` `age` ago.
     #[must_use]
-    pub fn announced(minimum: u32, masters: &[ReplicatedMaster]) -> Self {
+    pub fn announced(minimum: u32, masters: &[ReplicatedMaster], age: Duration) -> Self {
         if minimum == 0 && masters.is_empty() {
             return ReplicaPolicy::Never;
         }
-        ReplicaPolicy::Announced { minimum, masters: masters.to_vec() }
+        let now = Instant::now();
+        let requested_at = now.checked_sub(age).unwrap_or(now);
+        ReplicaPolicy::Announced { minimum, masters: masters.to_vec(), requested_at }
     }
 
     /// Returns the least number of replicas that must confirm a write, however many are in sync.

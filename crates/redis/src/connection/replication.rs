@@ -17,23 +17,18 @@ use std::time::{Duration, SystemTime};
 
 use parking_lot::Mutex;
 use redis::{Cmd, Value};
-use rsc_protocol::replicas::ReplicatedMaster;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
 use super::master_info::{MasterInfo, Position};
 use super::reconnect::{Connection, Deadlines, Reply};
 use super::replica_policy::{Placement, ReplicaPolicy, ReplicaWait};
-use super::replica_watch::{Poll, Reason, ReplicaWatch};
+use super::replica_watch::{Inquiry, Purpose, Reason, ReplicaWatch, Status, Wait};
 use super::witness::Witness;
 use crate::error::{Cause, CommandError, ErrorDetail, RedisClientError, ReplicationError};
-use crate::values::text;
 
 /// How often the in-sync replicas are refreshed between rounds.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(250);
-
-/// The `WAIT` of one round while the replicas respond. An idle server may take 100 ms to end it.
-const ROUND_WAIT: Duration = Duration::from_millis(20);
 
 /// How long a caller whose time is up waits for the last round, which tells it what was missing.
 const LAST_ROUND_GRACE: Duration = Duration::from_millis(200);
@@ -132,9 +127,9 @@ impl Request {
     }
 
     /// Returns the longest `WAIT` that the request allows in a round that starts at `now`.
-    fn max_wait(&self, responsive_replicas: usize, now: Instant) -> Duration {
-        let wait =
-            if self.can_be_confirmed_by(responsive_replicas) { ROUND_WAIT } else { self.reply_timeout / 4 };
+    fn max_wait(&self, usual: Duration, responsive_replicas: usize, now: Instant) -> Duration {
+        let longest = self.reply_timeout / 4;
+        let wait = if self.can_be_confirmed_by(responsive_replicas) { usual.min(longest) } else { longest };
         // A connection that waits must not look like one that was dropped.
         let wait = self.max_silence.map_or(wait, |limit| wait.min(limit / 2));
         wait.min(self.confirm_by.saturating_duration_since(now))
@@ -167,8 +162,7 @@ impl Written {
 /// The replies to a round's `WAIT` and `INFO`.
 struct Confirmations<'a> {
     generation: u64,
-    /// `None` if no replica was known before the round, so that it had no `WAIT`.
-    wait_reply: Option<Reply>,
+    status: &'a Status,
     /// `None` if `INFO` is denied, or the server is no master.
     master: Option<MasterInfo<'a>>,
     /// It has seen that `INFO`.
@@ -186,24 +180,18 @@ impl Confirmations<'_> {
     }
 
     /// Returns the result of `WAIT`. It fails if the server has become a replica, for example.
-    fn wait_count(&self) -> Option<u32> {
-        match self.wait_reply {
+    fn wait_count(&self) -> Option<usize> {
+        match self.status.wait {
+            // No replica was known before the round.
             None => self.master.as_ref().map(|_| 0),
-            Some(Ok(Value::Int(count))) => u32::try_from(count).ok(),
-            _ => None,
+            Some(_) => self.status.wait_count(),
         }
-    }
-
-    /// Returns the lowest offset that is known to include `written`.
-    fn offset_after(&self, written: &Written) -> Option<u64> {
-        let by_wait = self.master.as_ref()?.offset_confirmed_by(self.wait_count()?);
-        by_wait.into_iter().chain(written.position.as_ref().map(|position| position.offset)).min()
     }
 
     /// Checks that enough replicas have a write that the round [covers](Self::cover).
     fn check(&self, written: &Written) -> Result<(), ReplicationError> {
         let configured = written.request.minimum;
-        if let Some(Err(error)) = &self.wait_reply
+        if let Some(Err(error)) = &self.status.wait
             && error.rules_out_wait()
         {
             // A server without `WAIT` must stay usable, unless the operator has asked for a minimum.
@@ -211,12 +199,9 @@ impl Confirmations<'_> {
             return if configured == 0 { Ok(()) } else { Err(error) };
         }
         let wait_count = self.wait_count().unwrap_or(0);
-        let offset = self.offset_after(written);
-        let members = offset.map_or(0, |offset| self.watch.members_at(offset));
-        let in_sync = self.watch.required();
-        let by_offset =
-            self.master.as_ref().zip(offset).map_or(0, |(master, offset)| master.replicas_at(offset));
-        let confirmed = if members < in_sync { members } else { wait_count.max(by_offset) };
+        let (in_sync, confirmed) =
+            self.watch.count_replicas(self.master.as_ref(), wait_count, written.position.as_ref());
+        let [in_sync, confirmed] = [in_sync, confirmed].map(|count| u32::try_from(count).unwrap_or(u32::MAX));
         let required = configured.max(in_sync);
         if confirmed >= required {
             return Ok(());
@@ -229,28 +214,19 @@ impl Confirmations<'_> {
 }
 
 impl Rounds {
-    pub(super) fn new(connection: Arc<Connection>, witness: Witness) -> Self {
+    pub(super) fn new(connection: Connection, witness: Witness) -> Self {
+        let connection = Arc::new(connection);
         let watch = ReplicaWatch::new(witness);
         Rounds { connection, queue: Mutex::default(), watch, responsive_replicas: usize::MAX.into() }
     }
 
     /// Starts to watch the master if `policy` asks for that, and returns whether its writes need a round.
-    ///
     pub(super) fn engage(self: &Arc<Self>, policy: &ReplicaPolicy, placement: &impl Placement) -> bool {
-        let announced: &[ReplicatedMaster] = match policy {
-            ReplicaPolicy::Never => return false,
-            ReplicaPolicy::Discovered { .. } => &[],
-            ReplicaPolicy::Announced { masters, .. } => masters,
-        };
+        if *policy == ReplicaPolicy::Never {
+            return false;
+        }
         if !self.watch.is_running() {
-            let reason = match (policy, announced.iter().find(|master| placement.owns(master.slot))) {
-                (ReplicaPolicy::Discovered { .. }, _) => Reason::Discovery,
-                (_, Some(master)) if master.replication_id.is_empty() => Reason::Uncounted,
-                (_, Some(master)) => Reason::Announced(master.clone()),
-                // After a reshard, the coordinator may name this master by a slot that it no longer has.
-                (_, None) if policy.minimum() > 0 || placement.has_replicas() => Reason::Uncounted,
-                (_, None) => return false,
-            };
+            let Some(reason) = reason_to_watch(policy, placement) else { return false };
             if self.watch.start(reason) {
                 self.connection.runtime().spawn(Self::poll_between_rounds(Arc::downgrade(self)));
             }
@@ -346,27 +322,27 @@ impl Rounds {
 
     /// Connects, and finds out which replicas a round on this connection needs.
     async fn prepare(&self, deadline: Instant) -> Result<(), RedisClientError> {
-        self.connection.connect(deadline).await?;
-        if self.watch.is_outdated(&self.connection) {
+        let is_new_connection = self.watch.connect(&self.connection, deadline).await?;
+        if is_new_connection {
             self.watch.refresh(&self.connection).await;
         }
         Ok(())
     }
 
-    /// Lets an idle process notice a replica that joins or disappears, and asks the witness about a lost one.
+    /// Lets an idle process notice a replica that joins or disappears, and inquires about a master in doubt.
     async fn poll_between_rounds(rounds: Weak<Self>) {
+        let mut inquiry = Inquiry::default();
         while let Some(rounds) = rounds.upgrade() {
-            match rounds.watch.next_poll() {
-                Poll::Now => rounds.poll().await,
-                Poll::Later => drop(rounds),
-                Poll::Stop => return,
+            if rounds.watch.is_poll_due() {
+                rounds.watch.inquire(&mut inquiry, &rounds.connection).await;
+                Arc::clone(&rounds).refresh_if_idle();
             }
+            drop(rounds);
             tokio::time::sleep(REFRESH_INTERVAL).await;
         }
     }
 
-    async fn poll(self: Arc<Self>) {
-        self.watch.consult_witness(&self.connection).await;
+    fn refresh_if_idle(self: Arc<Self>) {
         let has_sender = std::mem::replace(&mut self.queue.lock().has_sender, true);
         if !has_sender {
             // In a task, because rounds may follow without a pause, and the witness must be asked meanwhile.
@@ -392,19 +368,22 @@ impl Rounds {
         let sent_at = Instant::now();
         let responsive_before = self.responsive_replicas.load(Ordering::Relaxed);
         let requests = || round.iter().chain(waiting.iter().map(|written| &written.request));
-        // `WAIT` counts any replica. While a write waits for a member, the others must not end it at once.
-        let outsiders = if waiting.is_empty() { 0 } else { self.watch.outsiders() };
-        let for_members = self.watch.required().saturating_add(outsiders);
-        let replicas = requests().map(|request| request.minimum).fold(for_members, u32::max);
-        let timeout = requests().map(|request| request.max_wait(responsive_before, sent_at)).min();
+        let purpose = if waiting.is_empty() { Purpose::FirstRound } else { Purpose::LaterRound };
+        let for_set = self.watch.next_wait(purpose, &self.connection);
+        let minimum = requests().map(|request| request.minimum).max().unwrap_or(0);
+        let timeout =
+            requests().map(|request| request.max_wait(for_set.timeout, responsive_before, sent_at)).min();
+        let wait = Wait {
+            replicas: for_set.replicas.max(usize::try_from(minimum).unwrap_or(usize::MAX)),
+            timeout: timeout.unwrap_or_default(),
+        };
         let max_silence = requests().filter_map(|request| request.max_silence).min();
 
         let counts: Vec<usize> = round.iter().map(|request| request.commands.len()).collect();
         let mut commands: Vec<Cmd> =
             round.iter_mut().flat_map(|request| request.commands.drain(..)).collect();
         let own_commands_start = commands.len();
-        commands.extend((replicas > 0).then(|| wait_command(replicas, timeout.unwrap_or_default())));
-        commands.push(MasterInfo::command());
+        commands.extend(wait.commands());
         let send_budget = || {
             let time_to_send = round.iter().map(Request::time_to_send).min();
             time_to_send.unwrap_or_else(|| deadline.saturating_duration_since(Instant::now()))
@@ -420,23 +399,15 @@ impl Rounds {
                 return Vec::new();
             }
         };
-        let mut own_replies = replies.split_off(own_commands_start.min(replies.len())).into_iter();
-        let info_reply = own_replies.next_back();
-        let wait_reply = own_replies.next();
-        if let Some(reply) = &wait_reply {
-            self.watch.observe_wait(reply.as_ref().err().filter(|error| error.rules_out_wait()));
+        let status = Status::new(wait, replies.split_off(own_commands_start.min(replies.len())), sent_at);
+        let master = status.master();
+        if own_commands_start > 0 {
+            self.watch.note_write(&self.connection);
         }
-        let info = info_reply.clone().and_then(|reply| text(reply.ok()?).ok());
-        if let Some(info_reply) = info_reply {
-            self.watch.observe(info_reply, sent_at);
-        }
-        let confirmations = Confirmations {
-            // Only this task reopens the connection, so it is still the one that has carried the round.
-            generation: self.connection.generation(),
-            wait_reply,
-            master: info.as_deref().and_then(MasterInfo::parse),
-            watch: &self.watch,
-        };
+        self.watch.observe(&status, master.as_ref(), &self.connection);
+        // Only this task reopens the connection, so it is still the one that has carried the round.
+        let generation = self.connection.generation();
+        let confirmations = Confirmations { generation, status: &status, master, watch: &self.watch };
         let responsive = confirmations.master.as_ref().map_or(0, MasterInfo::responsive_replicas);
         self.responsive_replicas.store(responsive, Ordering::Relaxed);
 
@@ -460,10 +431,21 @@ fn reply_deadline(new: &[Request], waiting: &[Written]) -> Option<Instant> {
     new.iter().map(|request| request.deadline).chain(of_waiting).max()
 }
 
-fn wait_command(replicas: u32, timeout: Duration) -> Cmd {
-    // A timeout of 0 would block forever.
-    let timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX).max(1);
-    redis::cmd("WAIT").arg(replicas).arg(timeout_ms).to_owned()
+/// Returns `None` if a process with `policy` need not watch the master at `placement`.
+fn reason_to_watch(policy: &ReplicaPolicy, placement: &impl Placement) -> Option<Reason> {
+    let (masters, requested_at) = match policy {
+        ReplicaPolicy::Never => return None,
+        ReplicaPolicy::Discovered { minimum } => {
+            return Some(Reason::Discovery { minimum: usize::try_from(*minimum).unwrap_or(usize::MAX) });
+        }
+        ReplicaPolicy::Announced { masters, requested_at, .. } => (masters, *requested_at),
+    };
+    match masters.iter().find(|master| placement.owns(master.slot)) {
+        Some(master) if master.replication_id.is_empty() && master.replicas == 0 => Some(Reason::Uncounted),
+        Some(master) => Some(Reason::Announced(master.clone(), requested_at)),
+        // After a reshard, the coordinator may name this master by a slot that it no longer has.
+        None => (policy.minimum() > 0 || placement.has_replicas()).then_some(Reason::Uncounted),
+    }
 }
 
 /// Answers the writes that are confirmed or have no reason to wait any longer. Returns the others.

@@ -3,14 +3,16 @@
 //!
 //! The witnesses are those who would elect a new master: the sentinels, or the masters of a cluster.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::reconnect::{Connection, MasterResolver};
 use crate::config::address::Endpoint;
-use crate::error::{RedisClientError, ReplyClass};
+use crate::error::ReplyClass;
 use crate::values::text;
 
 /// A witness's answer about a master.
@@ -40,31 +42,23 @@ impl Testimony {
 pub(super) enum Witness {
     Sentinels(Arc<dyn MasterResolver>),
     /// The master's own record of the other masters' replies, read on this connection.
-    Cluster(Arc<Connection>),
+    Cluster(Arc<Connection>, Mutex<DirectPongs>),
     /// Behind a single address, the service that promotes replicas cannot be asked.
     None,
 }
 
 impl Witness {
-    /// Counts the replicas that the witness believes to be running.
-    pub(super) async fn running_replicas(&self) -> Result<usize, RedisClientError> {
-        match self {
-            Witness::Sentinels(sentinels) => sentinels.running_replicas().await,
-            Witness::Cluster(_) | Witness::None => Ok(0),
-        }
-    }
-
     /// Asks about the master at `master`. Ends within a limited time.
     pub(super) async fn testify(&self, master: &Endpoint) -> Testimony {
         match self {
             Witness::Sentinels(sentinels) => sentinels.testify(master).await,
-            Witness::Cluster(connection) => ask_cluster_node(connection).await,
+            Witness::Cluster(connection, pongs) => ask_cluster_node(connection, pongs).await,
             Witness::None => Testimony::Unavailable,
         }
     }
 }
 
-async fn ask_cluster_node(connection: &Arc<Connection>) -> Testimony {
+async fn ask_cluster_node(connection: &Arc<Connection>, pongs: &Mutex<DirectPongs>) -> Testimony {
     let asked_at = Instant::now();
     let commands =
         [redis::cmd("CLUSTER").arg("NODES").to_owned(), redis::cmd("INFO").arg("server").to_owned()];
@@ -82,37 +76,59 @@ async fn ask_cluster_node(connection: &Arc<Connection>) -> Testimony {
     let [nodes, server] = &texts[..] else { return Testimony::Unavailable };
     let server_time = server.lines().find_map(|line| line.strip_prefix("server_time_usec:")?.parse().ok());
     let Some(server_time) = server_time.map(Duration::from_micros) else { return Testimony::Unavailable };
-    cluster_testimony(nodes, server_time, asked_at)
+    pongs.lock().testimony(nodes, server_time, asked_at)
 }
 
-/// Interprets the reply to `CLUSTER NODES` of a master whose clock then showed `server_time`.
-fn cluster_testimony(nodes: &str, server_time: Duration, asked_at: Instant) -> Testimony {
-    let mut voters = 0;
-    let mut silences = Vec::new();
-    for line in nodes.lines() {
-        let fields: Vec<&str> = line.split(' ').collect();
-        let [_id, _address, flags, _master, _ping_sent, pong_received, _epoch, _link, slots @ ..] =
-            &fields[..]
-        else {
-            continue;
-        };
-        // Only masters with slots vote. A slot in brackets is being moved.
-        if slots.iter().all(|slot| slot.starts_with('[')) {
-            continue;
+/// When each of the other masters is known to have last answered a cluster node's own ping, by its ID.
+///
+/// `pong-recv` also rises when a third node reports a pong, which shows nothing about a partition between the
+/// two. Such gossip carries whole seconds. It soon overwrites a direct pong, so those are remembered.
+#[derive(Debug, Default)]
+pub(super) struct DirectPongs(HashMap<String, Instant>);
+
+impl DirectPongs {
+    /// Interprets the reply to `CLUSTER NODES` of a master whose clock then showed `server_time`.
+    pub(super) fn testimony(&mut self, nodes: &str, server_time: Duration, asked_at: Instant) -> Testimony {
+        let mut earlier = std::mem::take(&mut self.0);
+        let mut voters = 0;
+        let mut reachable = 0;
+        let mut silences = Vec::new();
+        for line in nodes.lines() {
+            let fields: Vec<&str> = line.split(' ').collect();
+            let [id, _address, flags, _master, _ping_sent, pong_received, _epoch, _link, slots @ ..] =
+                &fields[..]
+            else {
+                continue;
+            };
+            // Only masters with slots vote. A slot in brackets is being moved.
+            if slots.iter().all(|slot| slot.starts_with('[')) {
+                continue;
+            }
+            voters += 1;
+            let has_flag = |name: &str| flags.split(',').any(|flag| flag == name);
+            if has_flag("fail") || has_flag("fail?") {
+                continue;
+            }
+            reachable += 1;
+            if has_flag("myself") {
+                silences.push(Duration::ZERO);
+                continue;
+            }
+            let direct_pong = pong_received.parse().ok().filter(|milliseconds| milliseconds % 1_000 != 0);
+            let silence = direct_pong
+                .map(|milliseconds| server_time.saturating_sub(Duration::from_millis(milliseconds)));
+            if let Some(heard_at) =
+                silence.and_then(|silence| asked_at.checked_sub(silence)).or(earlier.remove(*id))
+            {
+                self.0.insert((*id).to_owned(), heard_at);
+                silences.push(asked_at.saturating_duration_since(heard_at));
+            }
         }
-        voters += 1;
-        let has_flag = |name: &str| flags.split(',').any(|flag| flag == name);
-        if has_flag("myself") {
-            silences.push(Duration::ZERO);
-        } else if !has_flag("fail") && !has_flag("fail?") {
-            let pong_received = Duration::from_millis(pong_received.parse().unwrap_or(0));
-            silences.push(server_time.saturating_sub(pong_received));
+        if reachable * 2 <= voters {
+            return Testimony::Isolated;
         }
+        Testimony::of_majority(silences, voters, asked_at)
     }
-    if silences.len() * 2 <= voters {
-        return Testimony::Isolated;
-    }
-    Testimony::of_majority(silences, voters, asked_at)
 }
 
 #[cfg(test)]
@@ -126,9 +142,10 @@ mod tests {
             "r :1@2 slave a 0 100000 1 connected".to_owned(),
             "e :1@2 master - 0 100000 0 connected".to_owned(),
         ];
-        let line = |(flags, pong): &(&str, u64)| format!("b :1@2 {flags} - 0 {pong} 2 connected 100");
+        let line =
+            |(flags, pong): &(&str, u64)| format!("b{pong} :1@2 {flags} - 0 {} 2 connected 100", pong + 1);
         lines.extend(other_masters.iter().map(line));
-        cluster_testimony(&lines.join("\n"), Duration::from_secs(100), asked_at)
+        DirectPongs::default().testimony(&lines.join("\n"), Duration::from_millis(100_001), asked_at)
     }
 
     #[test]
@@ -139,6 +156,19 @@ mod tests {
         assert_eq!(testimony_with(&[("master", 93_000)], now), heard_ago(7));
         assert_eq!(testimony_with(&[("master", 93_000), ("master", 98_000)], now), heard_ago(2));
         assert_eq!(testimony_with(&[("master", 93_000), ("master,fail", 98_000)], now), heard_ago(7));
+    }
+
+    #[test]
+    fn pong_from_gossip_neither_counts_nor_hides_a_direct_one() {
+        let now = Instant::now() + Duration::from_secs(100);
+        let mut pongs = DirectPongs::default();
+        let mut testimony = |pong: u64| {
+            let nodes =
+                format!("a :1@2 myself,master - 0 0 1 connected 0\nb :1@2 master - 0 {pong} 2 connected 1");
+            pongs.testimony(&nodes, Duration::from_secs(100), now)
+        };
+        let heard = Testimony::HeardAt(now - Duration::from_millis(2_500));
+        assert_eq!([99_000, 97_500, 99_000].map(&mut testimony), [Testimony::Unheard, heard, heard]);
     }
 
     #[test]

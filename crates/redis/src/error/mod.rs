@@ -270,6 +270,8 @@ pub enum Cause {
     UnknownMaster(String),
     #[error("the master announced by the sentinels has the role {0}")]
     NotMaster(String),
+    #[error("the address leads to two masters, and this one is not the one that receives the writes")]
+    OtherMaster,
     #[error(transparent)]
     Other(Arc<dyn std::error::Error + Send + Sync>),
 }

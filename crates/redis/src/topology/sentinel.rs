@@ -21,6 +21,7 @@ use tokio::time::Instant;
 use super::votes::Votes;
 use crate::config::address::{Address, Endpoint, NodeMappings};
 use crate::connection::dial::Dialer;
+use crate::connection::in_sync::Ranking;
 use crate::connection::master_info::MasterInfo;
 use crate::connection::pool::Node;
 use crate::connection::reconnect::{Connection, MasterResolver, Target};
@@ -31,8 +32,8 @@ use crate::values::{text, unexpected};
 /// How often to poll for a failover. A replaced master accepts writes until it learns of it.
 const WATCH_INTERVAL: Duration = Duration::from_millis(250);
 
-/// How often to ask the sentinels how many replicas the master has.
-const REPLICA_COUNT_INTERVAL: Duration = Duration::from_secs(10);
+/// How often to ask the sentinels for the master's replicas. They ask each replica as often.
+const RANKING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The sentinels of one master.
 pub struct Sentinels {
@@ -43,8 +44,8 @@ pub struct Sentinels {
     /// Connects to a master to ask for its replicas.
     master_dialer: Arc<Dialer>,
     last_master: Mutex<Option<Address>>,
-    /// The number of replicas that the sentinels last listed, including those that are down.
-    replica_count: Mutex<Option<usize>>,
+    /// The replicas that the sentinels last listed, including those that are down. Empty until one has.
+    rankings: Mutex<Vec<Ranking>>,
     /// The connection that checks a master while there is no majority.
     check_connection: Mutex<Option<(Address, Arc<Connection>)>>,
     /// Limits the warning to one per outage.
@@ -108,8 +109,12 @@ impl MasterResolver for Sentinels {
         Box::pin(self.master())
     }
 
-    fn running_replicas(&self) -> BoxFuture<'_, Result<usize, RedisClientError>> {
-        Box::pin(self.count_running_replicas())
+    fn rankings(&self) -> Vec<Ranking> {
+        self.rankings.lock().clone()
+    }
+
+    fn refresh_rankings(&self) -> BoxFuture<'_, Result<(), RedisClientError>> {
+        Box::pin(self.list_replicas())
     }
 
     fn testify<'a>(&'a self, master: &'a Endpoint) -> BoxFuture<'a, Testimony> {
@@ -133,7 +138,7 @@ impl Sentinels {
             query_timeout,
             master_dialer,
             last_master: Mutex::default(),
-            replica_count: Mutex::default(),
+            rankings: Mutex::default(),
             check_connection: Mutex::default(),
             majority_lost: AtomicBool::default(),
         }
@@ -153,8 +158,9 @@ impl Sentinels {
                 return Ok(address);
             }
             Election::Minority(address) => {
-                if self.replica_count.lock().is_none() {
-                    self.count_replicas().await;
+                if self.rankings.lock().is_empty() {
+                    // Without the list, the master is refused below.
+                    let _ = self.list_replicas().await;
                 }
                 let error = self.no_majority(&address);
                 (Some(address), error)
@@ -211,32 +217,27 @@ impl Sentinels {
         detail.hint(hint, self.master_dialer.names).unavailable()
     }
 
-    /// Updates the number of replicas, unless no sentinel lists them.
-    async fn count_replicas(&self) {
-        let replies = self.query_all("REPLICAS").await;
-        let counts = replies.iter().filter_map(|(_, reply)| Some(reply.as_ref().ok()?.as_sequence()?.len()));
-        if let Some(count) = counts.max() {
-            *self.replica_count.lock() = Some(count);
-        }
-    }
-
-    /// Returns the highest count among the first majority of sentinels that reply, or among all that do.
-    async fn count_running_replicas(&self) -> Result<usize, RedisClientError> {
+    /// Takes the rankings of the first majority of sentinels that reply, or of all that do.
+    async fn list_replicas(&self) -> Result<(), RedisClientError> {
         let command = self.command("REPLICAS");
         let deadline = Instant::now() + self.query_timeout;
         let mut pending: FuturesUnordered<_> =
             self.connections.iter().map(|connection| connection.command(&command, deadline)).collect();
-        let mut counts = Vec::new();
+        let mut rankings = Vec::new();
         let mut last_error = ErrorDetail::new(Cause::NoSentinel).unavailable();
-        while counts.len() * 2 <= self.connections.len()
+        while rankings.len() * 2 <= self.connections.len()
             && let Some(reply) = pending.next().await
         {
-            match reply.map_err(CommandError::into_error).and_then(count_running) {
-                Ok(count) => counts.push(count),
+            match reply.map_err(CommandError::into_error).and_then(parse_ranking) {
+                Ok(ranking) => rankings.push(ranking),
                 Err(error) => last_error = error,
             }
         }
-        counts.into_iter().max().ok_or(last_error)
+        if rankings.is_empty() {
+            return Err(last_error);
+        }
+        *self.rankings.lock() = rankings;
+        Ok(())
     }
 
     /// Asks all sentinels when they last heard from `master`. Those that name another one do not count.
@@ -264,7 +265,8 @@ impl Sentinels {
 
     /// Returns whether the server at `master` proves that every known replica still follows it.
     async fn has_all_replicas(&self, master: &Address) -> bool {
-        let Some(expected) = *self.replica_count.lock() else { return false };
+        let listed = self.rankings.lock().iter().map(Ranking::listed_replicas).max();
+        let Some(expected) = listed else { return false };
         let connection = self.check_connection(master);
         let reply = connection.command(&MasterInfo::command(), Instant::now() + self.query_timeout).await;
         let info = reply.ok().and_then(|reply| text(reply).ok());
@@ -350,24 +352,22 @@ impl Sentinels {
         }
     }
 
-    /// Keeps the number of replicas current, for a time when no sentinel replies. Runs until
+    /// Keeps the list of replicas current, also for a time when no sentinel replies. Runs until
     /// `sentinels` is dropped.
     pub(crate) async fn watch_replicas(sentinels: Weak<Self>) {
         while let Some(strong) = sentinels.upgrade() {
-            // A panic must not leave the count outdated for good.
-            let _ = AssertUnwindSafe(strong.count_replicas()).catch_unwind().await;
+            // A panic must not leave the list outdated for good.
+            let _ = AssertUnwindSafe(strong.list_replicas()).catch_unwind().await;
             drop(strong);
-            tokio::time::sleep(REPLICA_COUNT_INTERVAL).await;
+            tokio::time::sleep(RANKING_INTERVAL).await;
         }
     }
 }
 
-/// Counts the rows of `SENTINEL REPLICAS` without the flag `s_down`.
-fn count_running(reply: Value) -> Result<usize, RedisClientError> {
+fn parse_ranking(reply: Value) -> Result<Ranking, RedisClientError> {
     let rows: Vec<HashMap<String, String>> =
         redis::from_redis_value(reply).map_err(|_| unexpected("invalid list of replicas from a sentinel"))?;
-    let flags = rows.iter().filter_map(|row| row.get("flags"));
-    Ok(flags.filter(|flags| !flags.split(',').any(|flag| flag == "s_down")).count())
+    Ok(Ranking::from_rows(&rows))
 }
 
 fn invalid_reply() -> RedisClientError {

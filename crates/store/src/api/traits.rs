@@ -107,6 +107,9 @@ pub trait MetadataStore: Send + Sync + 'static {
     /// Returns whether replicas may have to confirm the changes of `group`.
     fn is_replicated(&self, group: &GroupKey) -> bool;
 
+    /// Returns whether the replicas confirm a write to the master of `group` within `max_wait`.
+    async fn replicas_confirm(&self, group: &GroupKey, max_wait: Duration) -> bool;
+
     /// Returns the masters whose replicas the clients must wait for (protocol: "Replicas").
     fn replicated_masters(&self) -> Vec<ReplicatedMaster>;
 

@@ -385,6 +385,10 @@ impl MetadataStore for MemoryStore {
         false
     }
 
+    async fn replicas_confirm(&self, _: &GroupKey, _: Duration) -> bool {
+        true
+    }
+
     fn replicated_masters(&self) -> Vec<ReplicatedMaster> {
         Vec::new()
     }

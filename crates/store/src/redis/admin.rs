@@ -128,6 +128,11 @@ impl RedisAdmin {
         }
     }
 
+    /// Returns a command that the user is denied, of those that overhear sentinels behind one address.
+    pub async fn denied_sentinel_command(&self) -> Option<&'static str> {
+        self.deployment.client.denied_sentinel_command().await
+    }
+
     /// Returns those of `commands` that `node` does not support.
     ///
     /// # Errors

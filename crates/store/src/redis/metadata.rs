@@ -145,6 +145,13 @@ impl MetadataStore for RedisStore {
         policy.minimum() > 0 || self.client.is_replicated(&self.keys.metadata(group), policy)
     }
 
+    async fn replicas_confirm(&self, group: &GroupKey, max_wait: Duration) -> bool {
+        let key = self.keys.metadata(group);
+        let deadline = Instant::now() + self.command_timeout;
+        let marker = self.replication.marker(&key);
+        matches!(self.replication.commit(&self.client, &key, marker, max_wait, deadline).await, Ok((_, None)))
+    }
+
     fn replicated_masters(&self) -> Vec<ReplicatedMaster> {
         self.client.replicated_masters(&self.replication.policy)
     }

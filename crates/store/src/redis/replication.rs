@@ -29,6 +29,8 @@ const LAGGING_FOR: Duration = Duration::from_secs(3);
 const MIN_WAIT_TIMEOUT: Duration = Duration::from_millis(2_500);
 /// Health requests wait for a probe.
 const MAX_PROBE_TIMEOUT: Duration = Duration::from_millis(500);
+/// They also wait while the replica is found that has made it slow.
+const MAX_EXPLANATION_TIME: Duration = Duration::from_millis(1_200);
 
 tokio::task_local! {
     static IS_CONFIRMED: bool;
@@ -199,7 +201,7 @@ impl Replication {
     }
 
     /// Returns a write to the server that owns `key`.
-    fn marker(&self, key: &str) -> Cmd {
+    pub(super) fn marker(&self, key: &str) -> Cmd {
         let tag = key.split_once('{').and_then(|(_, rest)| rest.split_once('}')).map_or(key, |(tag, _)| tag);
         let marker = format!("{}:{{{tag}}}:marker", self.keys.prefix());
         script_call::<&str>("EVAL", include_str!("lua/marker.lua"), &[&marker], &[])
@@ -226,7 +228,13 @@ impl RedisStore {
             return;
         }
         let rounds = self.probe_keys().into_iter().map(|key| async move {
-            self.client.send_replicated(ConnectionRole::Default, &key, &[], wait, deadline.into()).await
+            let role = ConnectionRole::Default;
+            self.client.send_replicated(role, &key, &[], wait, deadline.into()).await;
+            if self.client.waits_for_replicas(&key, wait.policy) {
+                // Where the master reports no offsets, only a write shows whether its replicas confirm any.
+                let marker = [self.replication.marker(&key)];
+                self.client.send_replicated(role, &key, &marker, wait, deadline.into()).await;
+            }
         });
         join_all(rounds).await;
     }
@@ -243,8 +251,13 @@ impl RedisStore {
                 return Some((self.client.owner_name(&key)?, None));
             }
             let marker = [replication.marker(&key)];
+            let started = Instant::now();
             let sent = replication.send(&self.client, &key, &marker, MAX_PROBE_TIMEOUT, deadline).await;
             sent.replies.first()?.as_ref().ok()?;
+            // A shortfall names the slow replicas by itself.
+            let duration = if sent.unconfirmed.is_none() { started.elapsed() } else { Duration::ZERO };
+            let explain_by = Instant::now() + MAX_EXPLANATION_TIME;
+            self.client.explain_write_duration(&key, &marker[0], duration, explain_by).await;
             let shortfall = sent.unconfirmed.map(|error| replication.shortfall(error));
             Some((self.client.owner_name(&key)?, shortfall))
         });

@@ -259,6 +259,10 @@ impl MetadataStore for SimHost {
         false
     }
 
+    async fn replicas_confirm(&self, _: &GroupKey, _: Duration) -> bool {
+        true
+    }
+
     fn replicated_masters(&self) -> Vec<ReplicatedMaster> {
         Vec::new()
     }

@@ -124,7 +124,7 @@ async fn check_servers(redis: &RedisContext, nodes: &[RedisNode], report: &mut R
     durability::persistence(&servers, report);
     let default_user = durability::default_user(redis, &servers, report).await;
     report_if_aborted("persistence.acl", default_user, redis, report);
-    replication::check(redis, &servers, report);
+    replication::check(redis, &servers, report).await;
     timeouts::check_servers(&servers, report);
     timeouts::check_config(redis, report);
     let clocks = clock::check(redis, &servers, report).await;

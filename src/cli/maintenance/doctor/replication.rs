@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use redis::Value;
+use rsc_protocol::redis_quote;
 use rsc_store::NodeRole;
 
 use super::query::{Info, ServerInfo};
@@ -14,8 +16,14 @@ const ID: &str = "replicas";
 /// The longest advisable `min-replicas-max-lag`. An isolated master accepts writes for that long.
 const MAX_LAG_SECONDS: u64 = 5;
 
+/// How long a replica gets to answer `WAIT`.
+const WAIT_MS: u64 = 500;
+
+/// The permissions to overhear the sentinels.
+const CHANNEL_RULES: &str = "&__sentinel__:hello +subscribe +client|info";
+
 /// Compares each master's replicas with `redis.wait-replicas` and the servers' settings.
-pub(super) fn check(redis: &RedisContext, servers: &[ServerInfo], report: &mut Report) {
+pub(super) async fn check(redis: &RedisContext, servers: &[ServerInfo], report: &mut Report) {
     let setting = redis.config.redis.wait_replicas.map(u64::from);
     let waits = setting != Some(0);
     for master in servers.iter().filter(|server| server.node.role == NodeRole::Master) {
@@ -27,7 +35,12 @@ pub(super) fn check(redis: &RedisContext, servers: &[ServerInfo], report: &mut R
             }
         };
         let connected = check_synchronized(master, info, report);
-        check_wait_replicas(master, connected, setting, report);
+        let lacks_offsets = info.number("master_repl_offset").unwrap_or(0) == 0;
+        if waits && connected > 0 && lacks_offsets && !is_confirmed_by_wait(redis, master).await {
+            report_unconfirmed(master, setting, report);
+        } else {
+            check_wait_replicas(master, connected, setting, report);
+        }
         if connected == 0 {
             continue;
         }
@@ -41,7 +54,10 @@ pub(super) fn check(redis: &RedisContext, servers: &[ServerInfo], report: &mut R
         if waits {
             check_fsync(master, report);
         }
-        if waits && setting.unwrap_or(0) < connected {
+        if waits && redis.config.redis.mode == RedisMode::Standalone {
+            check_sentinel_channel(redis, report).await;
+        }
+        if waits && redis.config.redis.mode == RedisMode::Sentinel {
             check_priorities(master, &replicas, report);
         }
     }
@@ -51,7 +67,8 @@ pub(super) fn check(redis: &RedisContext, servers: &[ServerInfo], report: &mut R
 fn check_synchronized(master: &ServerInfo, info: &Info, report: &mut Report) -> u64 {
     let listed = info.number("connected_slaves").unwrap_or(0);
     let rows = (0..listed).map_while(|index| info.get(&format!("slave{index}")));
-    let loading = rows.filter(|row| !row.contains("state=online")).count() as u64;
+    let loading =
+        rows.filter(|row| !row.contains("state=online") && !row.contains("state=stable_sync")).count() as u64;
     if loading > 0 {
         report.warning(
             ID,
@@ -61,6 +78,35 @@ fn check_synchronized(master: &ServerInfo, info: &Info, report: &mut Report) -> 
         );
     }
     listed - loading
+}
+
+/// Returns whether `WAIT` counts a replica. Without offsets, nothing else confirms a write.
+async fn is_confirmed_by_wait(redis: &RedisContext, master: &ServerInfo) -> bool {
+    let reply = redis.admin.send_to_node(&master.node, redis::cmd("WAIT").arg(1).arg(WAIT_MS)).await;
+    matches!(reply, Ok(Value::Int(1..)))
+}
+
+fn report_unconfirmed(master: &ServerInfo, setting: Option<u64>, report: &mut Report) {
+    let cause = "the master lists a replica without an offset, and WAIT does not count it";
+    let remedy = "check its replication at your provider";
+    match setting {
+        Some(_) => {
+            report.error(ID, master.address(), format!("{cause}: publishing and consuming wait"), remedy)
+        }
+        None => report.warning(ID, master.address(), format!("{cause}: writes are unprotected"), remedy),
+    }
+}
+
+/// Behind a proxy, only the sentinels' channel shows that a master has been replaced.
+async fn check_sentinel_channel(redis: &RedisContext, report: &mut Report) {
+    let Some(command) = redis.admin.denied_sentinel_command().await else { return };
+    let user = redis.config.redis.user().unwrap_or("default");
+    report.warning(
+        ID,
+        format!("user {user}"),
+        format!("{command} is denied: if sentinels fail over behind this address, writes can be lost or wait longer"),
+        format!("ACL SETUSER {} {CHANNEL_RULES}, and the same for each application's user", redis_quote(user)),
+    );
 }
 
 /// Returns the servers that share the master's replication history.
@@ -182,17 +228,17 @@ fn check_fsync(master: &ServerInfo, report: &mut Report) {
     }
 }
 
-/// A replica with a better priority is promoted even if another one has more data.
+/// A replica with a better priority is promoted even if another one has more data. One with 0 never is.
 fn check_priorities(master: &ServerInfo, replicas: &[&ServerInfo], report: &mut Report) {
     let infos = replicas.iter().filter_map(|replica| replica.info.as_ref().ok());
-    let priorities: BTreeSet<u64> = infos.filter_map(|info| info.number("slave_priority")).collect();
+    let mut priorities: BTreeSet<u64> = infos.filter_map(|info| info.number("slave_priority")).collect();
+    if priorities.remove(&0) {
+        let message = "a replica has the priority 0: it is never promoted, so it is not among those in sync";
+        report.info(ID, master.address(), message);
+    }
     if priorities.len() > 1 {
-        report.warning(
-            ID,
-            master.address(),
-            "the replicas have different priorities: Sentinel may promote one that lacks \
-             acknowledged messages",
-            "give every server the same replica-priority",
-        );
+        let message =
+            "the replicas have different priorities: writes wait for the preferred one even if it is behind";
+        report.info(ID, master.address(), message);
     }
 }

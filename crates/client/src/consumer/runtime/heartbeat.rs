@@ -219,7 +219,8 @@ impl<'a> HeartbeatLoop<'a> {
             self.adopt_timing(&response);
         }
         self.context.redis.set_lease(self.membership.lease);
-        self.context.replicas.update(response.wait_replicas, &response.replicated_masters);
+        let age = self.context.clock.now().saturating_sub(sent_at);
+        self.context.replicas.update(response.wait_replicas, &response.replicated_masters, age);
         self.log_reason(request, &response);
         if self.logged_error.take().is_some() {
             log!(info, self.context.group, consumer = self.member.id(), "heartbeats recovered");

@@ -135,7 +135,7 @@ pub(super) async fn refresh_wait_replicas(member: &Member) {
         && let Ok(RoutingResponse::Fresh { routing, .. }) =
             member.coordinator.routing(None, RECHECK_INTERVAL).await
     {
-        context.replicas.update(routing.wait_replicas, &routing.replicated_masters);
+        context.replicas.update(routing.wait_replicas, &routing.replicated_masters, RECHECK_INTERVAL);
     }
 }
 

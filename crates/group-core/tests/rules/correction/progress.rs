@@ -353,7 +353,7 @@ fn revocation_in_grace_period_blocks_end() {
     let at = fixture.now.plus(LEASE);
     heartbeat_for(&mut fixture, 6_000, &mut [&mut p, &mut m]);
     let mut q = Client::with_token("q", "q-1");
-    q.heartbeat(&mut fixture);
+    join_with_share(&mut fixture, &mut q);
     for _ in 0..10 {
         for client in [&mut p, &mut m, &mut q] {
             client.heartbeat_draining(&mut fixture);
@@ -379,7 +379,7 @@ fn later_revocation_does_not_block_end() {
         fixture.advance(3_000);
     }
     let mut q = Client::with_token("q", "q-1");
-    q.heartbeat(&mut fixture);
+    join_with_share(&mut fixture, &mut q);
     assert!(is_correcting(&fixture));
     p.heartbeat_draining(&mut fixture);
     assert!(fixture.group().members["p"].rebalance_deadline_at.is_some());

@@ -44,11 +44,11 @@ fn concurrent_releases_do_not_prevent_synchronisation() {
     let mut clients: Vec<Client> =
         (0..12).map(|i| Client::with_token(&format!("m{i:02}"), &format!("i-{i}"))).collect();
     settle(&mut fixture, &mut clients.iter_mut().collect::<Vec<_>>());
-    detect_loss(&mut fixture);
     for i in 0..12 {
         let mut joiner = Client::with_token(&format!("n{i:02}"), &format!("j-{i}"));
         joiner.heartbeat(&mut fixture);
     }
+    detect_loss(&mut fixture);
     let version = fixture.group().metadata_version;
     for client in &mut clients {
         assert_eq!(
@@ -291,6 +291,7 @@ fn clock_jump_keeps_correction_active() {
     }
     fixture.may_grant = true;
     fixture.may_expire = true;
+    heartbeat_for(&mut fixture, LEASE, &mut [&mut p, &mut m, &mut q]);
     settle(&mut fixture, &mut [&mut p, &mut m, &mut q]);
     assert!(!is_correcting(&fixture));
 }

@@ -186,9 +186,11 @@ fn conflicting_reports_resolve_by_arrival_order() {
     for owner_first in [true, false] {
         // Shard 3 is free and becomes m's target. Both members report it.
         let (mut fixture, mut p) = lost_grant();
-        detect_loss(&mut fixture);
         let mut owner = Client::with_token("m", "m-2");
+        fixture.may_grant = false;
         owner.heartbeat(&mut fixture);
+        fixture.may_grant = true;
+        detect_loss(&mut fixture);
         let free = 3;
         assert!(fixture.group().target("m").contains(free));
         owner.owned = vec![free];
@@ -325,7 +327,7 @@ fn revocation_proceeds_during_correction() {
     p.heartbeat(&mut fixture);
     m.heartbeat(&mut fixture);
     let mut q = Client::with_token("q", "q-1");
-    assert_eq!(q.heartbeat(&mut fixture).status, Status::Ok);
+    join_with_share(&mut fixture, &mut q);
     let moved: Vec<u32> = fixture.group().target("q").iter().collect();
     let response = p.heartbeat_draining(&mut fixture);
     assert_eq!(view(&response), View::of(Status::RevokePending).assigned(&[0]).revoking(&moved));
@@ -389,7 +391,7 @@ fn join_gets_ok_without_shards() {
     let (mut fixture, mut p, _) = in_correction();
     let mut q = Client::with_token("q", "q-1");
     let response = q.heartbeat(&mut fixture);
-    assert_eq!((response.status, assigned(&response), pending(&response).len()), (Status::Ok, vec![], 1));
+    assert_eq!((response.status, assigned(&response), pending(&response)), (Status::Ok, vec![], vec![]));
     // Check a rejoin and a restart.
     p.epoch = HeartbeatEpoch::JOIN;
     p.owned.clear();
@@ -621,4 +623,35 @@ fn no_regrant_after_grace_period() {
     assert_eq!(grants(&fixture), granted);
     m.heartbeat(&mut fixture);
     assert_eq!(view(&p.heartbeat_draining(&mut fixture)), View::of(Status::Ok).assigned(&[0, 1]));
+}
+
+#[test]
+fn new_member_takes_no_shard_until_one_can_be_granted() {
+    let (mut fixture, mut p, mut m) = two_members();
+    let mut c = Client::with_token("c", "c-1");
+    let checkpoint = fixture.checkpoint();
+    fixture.replicas_in_sync = false;
+    heartbeat_for(&mut fixture, 6_000, &mut [&mut c, &mut p, &mut m]);
+    assert_eq!([p.owned.len(), m.owned.len(), c.owned.len()], [2, 2, 0]);
+    assert_eq!(fixture.group().state, GroupState::Assigning);
+
+    fixture.lose_writes_since(checkpoint);
+    fixture.replicas_in_sync = true;
+    heartbeat_for(&mut fixture, LEASE, &mut [&mut c, &mut p, &mut m]);
+    assert!(is_correcting(&fixture) && fixture.group().members["c"].is_live());
+    assert_eq!([p.owned.len(), m.owned.len(), c.owned.len()], [2, 2, 0]);
+
+    heartbeat_for(&mut fixture, LEASE, &mut [&mut c, &mut p, &mut m]);
+    assert_eq!((c.owned.len(), fixture.group().state), (1, GroupState::Stable));
+}
+
+#[test]
+fn new_member_gets_its_share_once_the_replicas_have_caught_up() {
+    let (mut fixture, mut p, mut m) = two_members();
+    let mut c = Client::with_token("c", "c-1");
+    fixture.replicas_in_sync = false;
+    c.heartbeat(&mut fixture);
+    fixture.replicas_in_sync = true;
+    heartbeat_for(&mut fixture, 12_000, &mut [&mut c, &mut p, &mut m]);
+    assert_eq!((c.owned.len(), fixture.group().state), (1, GroupState::Stable));
 }

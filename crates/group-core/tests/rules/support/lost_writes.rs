@@ -74,6 +74,15 @@ pub fn detect_loss(fixture: &mut Fixture) {
     fixture.run(&[Command::LostWrites { observed_metadata_version, longest_lease_ms: 0 }]);
 }
 
+/// Lets `client` join during a correction, and take its share at once, as a coordinator of 0.11 does.
+pub fn join_with_share(fixture: &mut Fixture, client: &mut Client) {
+    let mut correction = serde_json::Value::Null;
+    edit_snapshot(fixture, |snapshot| correction = snapshot["metadataCorrection"].take());
+    client.heartbeat(fixture);
+    edit_snapshot(fixture, |snapshot| snapshot["metadataCorrection"] = correction);
+    client.heartbeat(fixture);
+}
+
 pub fn correction(fixture: &Fixture) -> Correction {
     fixture.group().metadata_correction.expect("a correction is active")
 }

@@ -1,333 +1,313 @@
-//! Decides how many replicas must confirm a write to a master (protocol: "In-sync replicas").
+//! Decides which replicas must confirm a write to a master (protocol: "In-sync replicas").
 //!
 //! A write needs all [in-sync replicas], as with Kafka's `acks=all`. Unlike in Kafka, each client and
-//! coordinator keeps the set itself, and a failover can promote a replica outside it.
+//! coordinator keeps the set itself, and a master that has been replaced does not know it.
 //!
-//! The master cannot tell a replica that has died from one that has replaced it. If a lost replica leaves
-//! the set too early, the old master confirms writes that the new one never gets. If it never leaves, the
-//! stream stops. It therefore stays required until a [witness](super::witness) shows that the others still
-//! follow this master, or, where there is no witness, for [`TIME_WITHOUT_WITNESS`].
+//! Two events put a master in *doubt*: it loses a replica, which may have been promoted, or it is a
+//! *stranger*, which does not continue the master that this process knows. If a doubt ends too early, a former
+//! master confirms writes that the new one never gets. If it never ends, the stream stops. Writes therefore
+//! wait until a [witness](super::witness) vouches for the master, or, where there is no witness, for
+//! [`TIME_WITHOUT_WITNESS`].
 //!
-//! This module does no I/O and reads no clock.
+//! This module decides about doubts. `identity` recognizes a master, `set` follows its replicas, and `replica`
+//! has the transitions of one. None of them does I/O or reads a clock.
 //!
 //! [in-sync replicas]: https://docs.confluent.io/kafka/design/replication.html
 
+mod identity;
+mod ranking;
+mod replica;
+mod set;
 #[cfg(test)]
 mod simulation;
 #[cfg(test)]
 mod tests;
+mod wait_counts;
 
-use std::cmp::Reverse;
-use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+use rsc_protocol::replicas::ReplicatedMaster;
 use tokio::time::Instant;
 
-use super::master_info::{MAX_LAG_SECONDS, MasterInfo, Replica};
+use self::identity::{Identity, Succession};
+pub use self::ranking::Ranking;
+pub(super) use self::replica::Transition;
+pub(super) use self::set::ReplicaSet;
+pub(super) use self::wait_counts::WaitCount;
+use super::hello::Hello;
+use super::master_info::{MasterInfo, Position, ServerProcess};
 use super::witness::Testimony;
 
-/// How far a replica may be behind its master.
-const MAX_LAG: Duration = Duration::from_secs(MAX_LAG_SECONDS);
-
-/// How long after a replica's loss the witness is asked. A planned failover is known by then.
+/// How long after the latest loss a witness can vouch. A planned failover is known by then.
 const FAILOVER_TIME: Duration = Duration::from_secs(3);
 
 /// The witness must have heard from the master this long after the loss. The loss is known only to a
 /// second, and whatever was heard before it says nothing about a partition.
 const HEARD_AFTER: Duration = Duration::from_millis(1_500);
 
-/// How long a lost replica stays required without a witness. A publish waits for 10 s by default.
+/// How long a doubt lasts without a witness. A publish waits for 10 s by default.
 const TIME_WITHOUT_WITNESS: Duration = Duration::from_secs(8);
 
-/// How long a slow replica must keep up before it is in sync again.
-///
-/// Writers wait for it, so it catches up after each write. The next write shows that it is still slow
-/// only after [`MAX_LAG`], so this must be longer.
-const PROBATION: Duration = Duration::from_secs(3);
+/// How long it lasts while overheard sentinels name another master. They demote this one within 18 s.
+const TIME_WITH_VETO: Duration = Duration::from_secs(20);
 
-/// The master's offset is remembered at most this often.
-const OFFSET_INTERVAL: Duration = Duration::from_millis(250);
-
-/// A replica's state in one reply, from best to worst.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Condition {
-    Current,
-    /// It is silent, or lacks writes that are older than [`MAX_LAG`].
-    Slow,
-    /// It is connected, but has not acknowledged the offset from which it may join.
-    Unacknowledged,
-    /// It is receiving a full copy of the master's data.
-    Resynchronizing,
-    Absent,
+/// One reply of a master, which it wrote between `sent_at` and `received_at`.
+#[derive(Debug)]
+pub(super) struct Report<'a> {
+    pub(super) info: &'a MasterInfo<'a>,
+    pub(super) process: &'a ServerProcess,
+    /// The result of a `WAIT` before it, on a connection that has written.
+    pub(super) wait: Option<WaitCount>,
+    pub(super) sent_at: Instant,
+    pub(super) received_at: Instant,
 }
 
-impl Condition {
-    /// `required_offset` is the one that the master had [`MAX_LAG`] ago.
-    fn of(replica: &Replica<'_>, join_offset: u64, required_offset: u64) -> Self {
-        if !replica.is_online {
-            Condition::Resynchronizing
-        } else if replica.offset == 0 || replica.offset < join_offset {
-            Condition::Unacknowledged
-        } else if replica.is_silent() || replica.offset < required_offset {
-            Condition::Slow
-        } else {
-            Condition::Current
-        }
+#[derive(Debug)]
+struct Master {
+    identity: Identity,
+    replicas: ReplicaSet,
+}
+
+impl Master {
+    fn new(report: &Report<'_>, replicas: ReplicaSet) -> Self {
+        Master { identity: Identity::of(report), replicas }
     }
 }
 
-/// One replica in one reply. The best sorts first.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Listing {
-    condition: Condition,
-    offset: Reverse<u64>,
-}
-
-impl Listing {
-    const ABSENT: Self = Listing { condition: Condition::Absent, offset: Reverse(0) };
-}
-
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Standing {
-    #[default]
-    Outside,
-    InSync,
-    /// It has stopped confirming writes, but is still required.
-    Lost {
-        since: Instant,
-    },
-}
-
-/// A replica that the master lists, or that is still required.
-#[derive(Debug, Default)]
-struct Tracked {
-    standing: Standing,
-    /// Its acknowledged offset as of the latest reply.
-    offset: u64,
-    /// When its [`PROBATION`] ends. `None` unless it is or has lately been slow.
-    probation_until: Option<Instant>,
-}
-
-impl Tracked {
-    fn update(&mut self, listing: Listing, reply: &Observation) {
-        let Listing { condition, offset: Reverse(offset) } = listing;
-        self.offset = offset;
-        if condition == Condition::Slow {
-            self.probation_until = Some(reply.received_at + PROBATION);
-        }
-        self.probation_until.take_if(|until| *until <= reply.sent_at);
-        self.standing = match (self.standing, condition) {
-            (_, Condition::Current) if self.probation_until.is_none() => Standing::InSync,
-            (standing, Condition::Current) => standing,
-            // It follows this master, so it has not replaced it.
-            (Standing::Outside, _) | (_, Condition::Resynchronizing) => Standing::Outside,
-            (Standing::InSync, Condition::Slow) => {
-                Standing::Lost { since: reply.received_at.checked_sub(MAX_LAG).unwrap_or(reply.received_at) }
-            }
-            (Standing::InSync, _) => Standing::Lost { since: reply.received_at },
-            (Standing::Lost { since }, _) if reply.releases(since) => Standing::Outside,
-            (lost @ Standing::Lost { .. }, _) => lost,
-        };
-    }
-}
-
-/// The circumstances of one reply of the master.
-struct Observation {
-    sent_at: Instant,
-    received_at: Instant,
-    answer: Option<Answer>,
-}
-
-impl Observation {
-    /// Returns whether a replica that was lost at `since` may leave the set.
-    fn releases(&self, since: Instant) -> bool {
-        let Some(Answer { asked_at, testimony }) = self.answer else { return false };
-        match testimony {
-            // Not `received_at`, because this process may have been paused while it waited for the reply.
-            Testimony::Unavailable => since + TIME_WITHOUT_WITNESS <= self.sent_at,
-            Testimony::HeardAt(at) => since + FAILOVER_TIME <= asked_at && since + HEARD_AFTER <= at,
-            Testimony::Unheard | Testimony::Isolated => false,
-        }
-    }
-}
-
-#[derive(Clone, Copy, Debug)]
-struct Answer {
-    asked_at: Instant,
-    testimony: Testimony,
-}
-
-/// The replicas that others knew before this process first asked the master. One of them may have been
-/// promoted since, so that the master no longer lists it.
-#[derive(Clone, Debug, Default)]
-pub(super) struct Expected {
-    pub(super) count: usize,
-    /// The master for which a coordinator has announced them as in sync. `None` if they are only known to
-    /// run, and follow whichever master replies first.
-    pub(super) replication_id: Option<String>,
-}
-
-/// Expected replicas that no reply has shown in sync. They count as lost since the first reply.
-#[derive(Clone, Copy, Debug)]
-struct Unseen {
-    count: usize,
+/// A master that has restarted, or a former one that has returned. No replica that joins it can vouch for it,
+/// because another one may have been promoted.
+#[derive(Debug)]
+struct Stranger {
+    master: Master,
     since: Instant,
 }
 
-/// The in-sync replicas of the current master.
+/// What others have said about the master during its present doubt.
+#[derive(Debug, Default)]
+struct Evidence {
+    /// The witness's latest testimony, and when it was asked.
+    testimony: Option<(Testimony, Instant)>,
+    /// The overheard announcement with the highest epoch.
+    hello: Option<Hello>,
+    /// The address at which the master has accepted a connection.
+    own_address: Option<String>,
+}
+
+/// The master that a process trusts, and its in-sync replicas.
 #[derive(Debug, Default)]
 pub(super) struct InSyncReplicas {
-    /// Identifies the master. `None` before its first reply.
-    replication_id: Option<String>,
-    /// Behind a NAT, several replicas share an address. They are ordered by their condition.
-    by_address: BTreeMap<String, Vec<Tracked>>,
-    /// The master's recent offsets and when they were received, oldest first.
-    offsets: VecDeque<(Instant, u64)>,
-    /// One reply does not show whether a replica is a moment or a minute behind. If a coordinator has said
-    /// how many are in sync, each therefore joins only once it has reached the offset of the first reply.
-    join_offset: u64,
-    expected: Expected,
-    unseen: Option<Unseen>,
-    /// The witness's latest answer, while a replica is lost.
-    answer: Option<Answer>,
+    /// `None` before the first reply, unless a coordinator has announced it.
+    known: Option<Master>,
+    /// Set while the replies come from another master.
+    stranger: Option<Stranger>,
+    evidence: Evidence,
+    /// One for each sentinel that has replied.
+    rankings: Vec<Ranking>,
+    has_had_members: bool,
+    /// Whether the master has kept a backlog since before its first reply, for replicas that it then had.
+    has_earlier_backlog: bool,
 }
 
 impl InSyncReplicas {
-    pub(super) fn new(expected: Expected) -> Self {
-        InSyncReplicas { expected, ..Self::default() }
+    /// Starts with what a coordinator knew at `requested_at`, because a failover may have begun since.
+    pub(super) fn announced(master: &ReplicatedMaster, requested_at: Instant) -> Self {
+        let identity = Identity::announced(master, requested_at);
+        let known = Master { identity, replicas: ReplicaSet::announced(master) };
+        InSyncReplicas { known: Some(known), has_had_members: true, ..Self::default() }
     }
 
-    /// Applies a reply that the master wrote between `sent_at` and `received_at`.
-    pub(super) fn observe(&mut self, info: &MasterInfo<'_>, sent_at: Instant, received_at: Instant) {
-        if self.replication_id.as_deref() != Some(info.replication_id) {
-            if self.replication_id.is_some() {
-                // The new master must not wait for the former one, or for itself.
-                *self = Self::default();
-            }
-            self.replication_id = Some(info.replication_id.to_owned());
-            if self.expected.replication_id.as_ref().is_none_or(|id| id == info.replication_id) {
-                self.unseen = Some(Unseen { count: self.expected.count, since: received_at });
-            }
-            if self.expected.replication_id.as_deref() == Some(info.replication_id) {
-                self.join_offset = info.offset;
+    /// Applies a reply, and returns the replicas that it has moved, by their addresses.
+    pub(super) fn observe(&mut self, report: &Report<'_>) -> Vec<(String, Transition)> {
+        self.identify(report);
+        let is_vouched_for = self.is_vouched_for();
+        let rankings = &self.rankings;
+        let master = self.stranger.as_mut().map(|stranger| &mut stranger.master).or(self.known.as_mut());
+        let Some(master) = master else { return Vec::new() };
+        master.identity = Identity::of(report);
+        let losses_before = master.replicas.latest_loss();
+        let mut transitions = master.replicas.update(report, rankings);
+        // The testimony is older than a loss that this very reply shows.
+        if is_vouched_for && master.replicas.latest_loss() <= losses_before {
+            transitions.extend(master.replicas.release());
+            if let Some(stranger) = self.stranger.take() {
+                self.known = Some(stranger.master);
             }
         }
-
-        let reply = Observation { sent_at, received_at, answer: self.answer };
-        let required_offset = self.track_offset(info.offset, sent_at, received_at);
-        let mut listed = BTreeMap::<String, Vec<Listing>>::new();
-        for replica in &info.replicas {
-            let condition = Condition::of(replica, self.join_offset, required_offset);
-            let listing = Listing { condition, offset: Reverse(replica.offset) };
-            listed.entry(replica.address()).or_default().push(listing);
-            self.by_address.entry(replica.address()).or_default();
+        self.has_had_members |= self.replicas().is_some_and(|replicas| replicas.required() > 0);
+        self.has_earlier_backlog &= report.info.has_backlog;
+        if self.latest_loss().is_none() {
+            self.evidence = Evidence::default();
         }
-        self.by_address.retain(|address, tracked| {
-            update_address(tracked, listed.remove(address).unwrap_or_default(), &reply);
-            !tracked.is_empty()
-        });
+        transitions
+    }
 
-        // The sentinels count a replica that is resynchronizing, but a coordinator does not.
-        let resynchronizing = match self.expected.replication_id {
-            None => info.replicas.iter().filter(|replica| !replica.is_online).count(),
-            Some(_) => 0,
+    /// Finds out whether the known master, its successor or a stranger has replied.
+    fn identify(&mut self, report: &Report<'_>) {
+        let Some(known) = &self.known else {
+            // The sentinels may know of a replica that has just left, to replace this master.
+            let running = self.rankings.iter().map(Ranking::running_replicas).max().unwrap_or(0);
+            self.known = Some(Master::new(report, ReplicaSet::expecting(running)));
+            self.has_earlier_backlog = report.info.has_backlog;
+            return;
         };
-        let count = self.expected.count.saturating_sub(self.member_count() + resynchronizing);
-        let unseen = self.unseen.filter(|unseen| count > 0 && !reply.releases(unseen.since));
-        self.unseen = unseen.map(|unseen| Unseen { count, ..unseen });
-        if self.loss_times().next().is_none() {
-            self.answer = None;
+        let previous = self.stranger.take();
+        match known.identity.succession(report.info, report.process) {
+            Succession::Same if previous.is_none() => return,
+            Succession::Same => {}
+            Succession::Stranger if self.has_had_replicas() => match previous {
+                Some(stranger) if stranger.master.identity.is_of(report.info, report.process) => {
+                    self.stranger = Some(stranger);
+                    return;
+                }
+                _ => {
+                    let master = Master::new(report, ReplicaSet::default());
+                    self.stranger = Some(Stranger { master, since: report.received_at });
+                }
+            },
+            // A new master must not wait for the former one, or for itself. Nothing can have replaced a
+            // master that never had a replica.
+            Succession::Successor | Succession::Stranger => {
+                self.known = Some(Master::new(report, ReplicaSet::default()));
+            }
+        }
+        self.evidence = Evidence::default();
+    }
+
+    /// Returns when the latest of the events happened that keep the master in doubt.
+    fn latest_loss(&self) -> Option<Instant> {
+        let of_replicas = self.replicas().and_then(ReplicaSet::latest_loss);
+        of_replicas.max(self.stranger.as_ref().map(|stranger| stranger.since))
+    }
+
+    /// Returns whether the evidence ends the doubt. All losses end together, because a failover takes the
+    /// replicas from a master one after another.
+    fn is_vouched_for(&self) -> bool {
+        let Some(loss) = self.latest_loss() else { return false };
+        match self.evidence.testimony {
+            Some((Testimony::HeardAt(heard_at), asked_at)) => {
+                loss + FAILOVER_TIME <= asked_at && loss + HEARD_AFTER <= heard_at
+            }
+            Some((Testimony::Unavailable, asked_at)) if self.is_vetoed() => loss + TIME_WITH_VETO <= asked_at,
+            Some((Testimony::Unavailable, asked_at)) => loss + TIME_WITHOUT_WITNESS <= asked_at,
+            Some((Testimony::Unheard | Testimony::Isolated, _)) | None => false,
         }
     }
 
-    /// Notes the master's offset, and returns the one that it had [`MAX_LAG`] ago, or else 0.
-    fn track_offset(&mut self, offset: u64, sent_at: Instant, received_at: Instant) -> u64 {
-        if self.offsets.back().is_none_or(|(at, _)| *at + OFFSET_INTERVAL <= received_at) {
-            self.offsets.push_back((received_at, offset));
+    /// Returns whether overheard sentinels name another master.
+    fn is_vetoed(&self) -> bool {
+        let Some(hello) = &self.evidence.hello else { return false };
+        if self.evidence.own_address.as_ref() == Some(&hello.master) {
+            return false;
         }
-        let is_old = |(at, _): &(Instant, u64)| *at + MAX_LAG <= sent_at;
-        while self.offsets.get(1).is_some_and(is_old) {
-            self.offsets.pop_front();
-        }
-        self.offsets.front().filter(|oldest| is_old(oldest)).map_or(0, |(_, offset)| *offset)
+        // The name can still be this master's, as a host name or behind a NAT. For the known master that is
+        // likely, unless one of its replicas has that name. A stranger gets no such benefit.
+        self.stranger.is_some() || self.replicas().is_some_and(|replicas| replicas.has_listed(&hello.master))
     }
 
-    /// Returns whether a lost replica waits for the witness.
+    /// Returns whether the master may have been replaced.
+    pub(super) fn is_in_doubt(&self) -> bool {
+        self.latest_loss().is_some()
+    }
+
+    /// Returns whether a witness may by now have heard from the master in doubt.
     pub(super) fn needs_witness(&self, now: Instant) -> bool {
-        self.loss_times().any(|since| since + FAILOVER_TIME <= now)
+        self.latest_loss().is_some_and(|loss| loss + HEARD_AFTER <= now)
     }
 
-    /// Notes what the witness has said about this master. The next reply applies it.
+    /// Notes what the witness has said about the master. The next reply applies it.
     pub(super) fn hear(&mut self, testimony: Testimony, asked_at: Instant) {
-        self.answer = Some(Answer { asked_at, testimony });
+        self.evidence.testimony = Some((testimony, asked_at));
+    }
+
+    /// Notes what a subscription to the sentinels' channel has learned. `own_address` is that of the master.
+    pub(super) fn overhear(&mut self, hello: Option<Hello>, own_address: Option<String>) {
+        let evidence = &mut self.evidence;
+        evidence.hello = evidence.hello.take().max(hello);
+        evidence.own_address = own_address.or(evidence.own_address.take());
+    }
+
+    /// Notes how each sentinel ranks the replicas. The next reply applies it.
+    pub(super) fn rank(&mut self, rankings: Vec<Ranking>) {
+        self.rankings = rankings;
+    }
+
+    /// Returns whether a process in doubt should leave its master for the one that has sent `info`.
+    pub(super) fn prefers(&self, info: &MasterInfo<'_>, process: &ServerProcess) -> bool {
+        let after = |master: &Master| master.identity.succession(info, process);
+        let after_known = self.known.as_ref().map(after);
+        match &self.stranger {
+            None => after_known == Some(Succession::Successor),
+            // A replica can follow a restarted master for a moment before it is promoted.
+            Some(stranger) => {
+                after_known != Some(Succession::Stranger) || after(&stranger.master) == Succession::Successor
+            }
+        }
     }
 
     /// Returns whether the master is on the minority side of a partition, so that waiting is futile.
     pub(super) fn is_isolated(&self) -> bool {
-        self.answer.is_some_and(|answer| answer.testimony == Testimony::Isolated)
+        matches!(self.evidence.testimony, Some((Testimony::Isolated, _)))
+    }
+
+    pub(super) fn is_at_stranger(&self) -> bool {
+        self.stranger.is_some()
+    }
+
+    /// Returns the replicas of the master that has replied last.
+    pub(super) fn replicas(&self) -> Option<&ReplicaSet> {
+        let master = self.stranger.as_ref().map(|stranger| &stranger.master).or(self.known.as_ref());
+        master.map(|master| &master.replicas)
     }
 
     /// Returns how many replicas must confirm a write, as of the latest reply.
+    ///
+    /// A stranger needs one more than it has: the one that may have replaced it.
     pub(super) fn required(&self) -> usize {
-        self.member_count() + self.unseen.map_or(0, |unseen| unseen.count)
+        self.replicas().map_or(0, ReplicaSet::required) + usize::from(self.stranger.is_some())
     }
 
-    /// Counts the members that have acknowledged `offset`. A replica outside the set never stands in for one,
-    /// because the member may be the one that has been promoted.
-    pub(super) fn members_at(&self, offset: u64) -> usize {
-        let has_offset =
-            |replica: &&Tracked| replica.standing != Standing::Outside && replica.offset >= offset;
-        self.by_address.values().flatten().filter(has_offset).count()
+    /// Counts the replicas that have a write, given the latest reply and the `WAIT` before it.
+    ///
+    /// A replica outside the set counts only once every member does, because the member that is missing may
+    /// have been promoted. `position` is that of an earlier reply that followed the write.
+    pub(super) fn confirmations(
+        &self,
+        info: &MasterInfo<'_>,
+        wait_count: usize,
+        position: Option<&Position>,
+    ) -> usize {
+        let Some(replicas) = self.replicas() else { return 0 };
+        let (members, all) = if info.has_offsets() {
+            let by_position = position.map(|position| position.offset).filter(|offset| *offset > 0);
+            let offset = info.offset_confirmed_by(wait_count).into_iter().chain(by_position).min();
+            let members = offset.map_or(0, |offset| replicas.members_at(offset));
+            (members, offset.map_or(0, |offset| info.replicas_at(offset)))
+        } else {
+            (replicas.listed_members().min(wait_count), 0)
+        };
+        if members < self.required() { members } else { all.max(wait_count) }
     }
 
-    /// Counts the connected replicas that are not in the set.
-    pub(super) fn outsiders(&self) -> usize {
-        self.standings().filter(|standing| *standing == Standing::Outside).count()
+    /// Returns whether the master or its predecessors are known to have had replicas.
+    pub(super) fn has_had_replicas(&self) -> bool {
+        self.has_had_members || self.has_earlier_backlog
     }
 
-    /// Returns whether the master has no replica at all, in sync or not.
-    pub(super) fn is_empty(&self) -> bool {
-        self.by_address.is_empty() && self.unseen.is_none()
+    /// Returns whether writes were protected once, and are not now.
+    pub(super) fn has_lost_replicas(&self) -> bool {
+        // A replica that is never promoted explains a backlog, and has never protected a write.
+        let has_backlog_for_others =
+            self.has_earlier_backlog && !self.replicas().is_some_and(ReplicaSet::has_unpromotable);
+        self.required() == 0 && (self.has_had_members || has_backlog_for_others)
     }
 
-    pub(super) fn replication_id(&self) -> Option<&str> {
-        self.replication_id.as_deref()
+    /// Describes the known master, which owns `slot`, for clients.
+    pub(super) fn announcement(&self, slot: u16, now: Instant) -> ReplicatedMaster {
+        let mut announcement = ReplicatedMaster { slot, ..ReplicatedMaster::default() };
+        if let Some(known) = &self.known {
+            known.identity.describe(&mut announcement, now);
+            known.replicas.describe(&mut announcement);
+        }
+        announcement
     }
-
-    /// Returns the addresses of the connected replicas that are too slow for the set.
-    pub(super) fn too_slow(&self) -> Vec<String> {
-        let is_too_slow =
-            |replica: &Tracked| replica.standing == Standing::Outside && replica.probation_until.is_some();
-        let addresses = self.by_address.iter().filter(|(_, tracked)| tracked.iter().any(is_too_slow));
-        addresses.map(|(address, _)| address.clone()).collect()
-    }
-
-    fn member_count(&self) -> usize {
-        self.standings().filter(|standing| *standing != Standing::Outside).count()
-    }
-
-    fn loss_times(&self) -> impl Iterator<Item = Instant> {
-        let of_members = self.standings().filter_map(|standing| match standing {
-            Standing::Lost { since } => Some(since),
-            Standing::InSync | Standing::Outside => None,
-        });
-        of_members.chain(self.unseen.map(|unseen| unseen.since))
-    }
-
-    fn standings(&self) -> impl Iterator<Item = Standing> {
-        self.by_address.values().flatten().map(|replica| replica.standing)
-    }
-}
-
-/// Applies the `listings` that one reply has at an address, and forgets the replicas that are gone.
-fn update_address(tracked: &mut Vec<Tracked>, mut listings: Vec<Listing>, reply: &Observation) {
-    listings.sort_unstable();
-    let count = tracked.len().max(listings.len());
-    tracked.resize_with(count, Tracked::default);
-    let mut listings = listings.into_iter();
-    tracked.retain_mut(|replica| {
-        let listing = listings.next().unwrap_or(Listing::ABSENT);
-        replica.update(listing, reply);
-        listing.condition != Condition::Absent || replica.standing != Standing::Outside
-    });
 }
