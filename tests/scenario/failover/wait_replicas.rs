@@ -98,6 +98,34 @@ async fn withholds_unreplicated_grants() {
 }
 
 #[tokio::test]
+async fn no_coordinator_revokes_a_shard_for_a_member_that_joins_without_replicas() {
+    let settings = SentinelSettings { replicas: 1, down_after_ms: 60_000, ..Default::default() };
+    let redis = RedisSentinel::start_with(settings);
+    let (one, other) = (daemon(&redis).start(), daemon(&redis).start());
+    wait_for_replicas(&one.api()).await;
+    let group = one.api().create_stream("orders", 6).await;
+    let mut members = vec![Member::new(&other.api(), &group, "a")];
+    heartbeat_until_stable(&other.api(), &group, &mut members).await;
+
+    redis.cut_replication();
+    members.push(Member::new(&one.api(), &group, "b"));
+    for _ in 0..3 {
+        for member in members.iter_mut().rev() {
+            assert_eq!(member.heartbeat().await.status, Status::Ok);
+        }
+        assert_eq!([members[0].owned.len(), members[1].owned.len()], [6, 0]);
+    }
+
+    redis.resume(1);
+    wait_until("the new member has its share", async || {
+        members[0].heartbeat().await;
+        members[1].heartbeat().await;
+        members[1].owned.len() == 3
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn dead_replica_does_not_delay_renewals() {
     let redis = RedisSentinel::start_with(SentinelSettings {
         replicas: 1,

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use rsc_client::producer::Producer;
+use rsc_redis::{ConnectionSettings, Deployment, ReplicaPolicy};
 use rsc_testkit::{Daemon, Hook, Proxy, RedisServer, Stream, Tool, wait_until};
 use tokio::time::timeout;
 
@@ -137,4 +138,40 @@ async fn health_reports_a_failover_only_if_it_has_dropped_confirmed_messages() {
         .await;
         assert_eq!(warnings(&daemon).await.contains("has lost confirmed writes"), loses_message);
     }
+}
+
+#[tokio::test]
+async fn poll_leaves_a_master_that_was_demoted_without_closing_its_connections() {
+    let master = RedisServer::start();
+    let replica = master.start_replica();
+    let proxy = Proxy::start(master.port());
+    let deployment = Deployment::new(&ConnectionSettings::new(proxy.redis_url())).unwrap();
+    let policy = ReplicaPolicy::configured(None);
+    let known_master =
+        || deployment.client.replicated_masters(&policy).pop().map(|master| master.replication_id);
+    let id_of = |server: &RedisServer| server.info("replication").unwrap().remove("master_replid");
+    wait_until("the master is known", async || known_master() == id_of(&master)).await;
+
+    replica.exec(&["REPLICAOF", "NO", "ONE"]);
+    master.exec(&["REPLICAOF", "127.0.0.1", &replica.port().to_string()]);
+    proxy.send_new_connections_to(replica.port());
+
+    wait_until("the new master is known", async || known_master() == id_of(&replica)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn user_that_may_not_overhear_sentinels_outwaits_a_dead_replica() {
+    let master = RedisServer::start();
+    let replica = master.start_replica();
+    master.exec(&["ACL", "SETUSER", "default", "-subscribe", "-client"]);
+    let proxy = Proxy::start(master.port());
+    let daemon = Daemon::builder(&["--redis-url", &proxy.redis_url()]).long_lease().start();
+    Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
+    let builder = Producer::builder().coordinator(daemon.url()).redis(proxy.redis_url()).stream("orders");
+    let producer = builder.publish_timeout(Duration::from_secs(15)).start().await.unwrap();
+    publish(&producer).await;
+
+    replica.kill();
+
+    publish(&producer).await;
 }

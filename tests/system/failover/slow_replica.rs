@@ -1,12 +1,13 @@
 //! A replica that confirms every write, but late (protocol: "Replicas").
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use rsc_client::consumer::{BoxError, Message, Permanent};
 use rsc_client::producer::Producer;
-use rsc_testkit::{Daemon, RedisServer, Stream, wait_until};
+use rsc_testkit::{Daemon, Hook, Proxy, RedisSentinel, RedisServer, SentinelSettings, Stream, wait_until};
 
 use super::{consumer_builder, wait_until_none_pending};
 
@@ -80,4 +81,39 @@ async fn health_names_only_the_distant_replica() {
         matches!(&warnings[..], [only] if only["message"].as_str().is_some_and(is_advice))
     })
     .await;
+}
+
+#[tokio::test]
+async fn health_names_a_late_replica_and_says_when_the_sentinels_prefer_it() {
+    let settings = SentinelSettings { replicas: 1, down_after_ms: 60_000, ..SentinelSettings::default() };
+    let redis = RedisSentinel::start_with(settings);
+    let late = RedisServer::start();
+    let link = Proxy::with_hook(Some(redis.server(0).port()), LateAcknowledgements);
+    late.exec(&["REPLICAOF", "127.0.0.1", &link.port().to_string()]);
+    let daemon = Daemon::builder(&["--redis-mode", "sentinel"])
+        .set("redis", "urls", &redis.sentinel_urls().join(","))
+        .set("redis", "sentinel-master", redis.name())
+        .start();
+    let health_says = async |text: String| {
+        daemon.api().get("/coord/v1/monitoring/health").await.success().to_string().contains(&text)
+    };
+    let address = format!("127.0.0.1:{}", late.port());
+
+    wait_until("it is outside the set", async || health_says(format!("do not wait for {address}")).await)
+        .await;
+    late.exec(&["CONFIG", "SET", "replica-priority", "10"]);
+    wait_until("it is required", async || health_says(format!("wait for {address} although")).await).await;
+}
+
+/// Makes a replica go on acknowledging, but always the offset 1.
+#[derive(Clone)]
+struct LateAcknowledgements;
+
+impl Hook for LateAcknowledgements {
+    fn on_request(&mut self, bytes: &mut Vec<u8>) -> ControlFlow<()> {
+        if bytes.windows(9).any(|window| window == b"$3\r\nACK\r\n") {
+            *bytes = b"*3\r\n$8\r\nREPLCONF\r\n$3\r\nACK\r\n$1\r\n1\r\n".to_vec();
+        }
+        ControlFlow::Continue(())
+    }
 }

@@ -23,7 +23,7 @@ pub(super) async fn attempt(txn: &mut Txn<'_>, batch: &mut Batch<'_>) -> Result<
     if let Some(committed) = recover_or_refill(txn, &lock, batch) {
         return Ok(reply::success(txn, batch, committed));
     }
-    check_replicas_before_join(txn, batch).await;
+    check_replicas_before_rebalance(txn, batch).await;
     let proposal = decide(txn, &lock, batch)?;
     let committed = commit(txn, &lock, batch, proposal).await?;
     Ok(reply::success(txn, batch, committed))
@@ -79,17 +79,20 @@ fn recover_or_refill(txn: &mut Txn<'_>, lock: &GroupLock, batch: &mut Batch<'_>)
     Some(Committed::new(decision, None))
 }
 
-/// Finds out whether the replicas lag before a new member joins, and not only from the commit.
+/// Finds out whether the replicas lag before a new member gets its share, and not only from the commit.
 ///
-/// Otherwise the join would revoke shards at once, although a failover may be about to undo it.
-async fn check_replicas_before_join(txn: &mut Txn<'_>, batch: &Batch<'_>) {
+/// Otherwise shards would be revoked at once, although a failover may be about to undo that. Another instance
+/// may have postponed the rebalance, because it has found a lag that this one does not know of.
+async fn check_replicas_before_rebalance(txn: &mut Txn<'_>, batch: &Batch<'_>) {
     let Some(Loaded { group, .. }) = txn.state.cache.valid() else { return };
     let is_new = |heartbeat: &HeartbeatRequest| {
         heartbeat.member_epoch == HeartbeatEpoch::JOIN && !group.targets.contains_key(&heartbeat.member_id)
     };
     let mut heartbeats = batch.requests.iter().filter_map(|envelope| envelope.request.as_heartbeat());
-    let takes_shards = !group.targets.is_empty() && heartbeats.any(is_new);
+    let is_postponed = group.assignment_epoch < group.group_epoch;
+    let takes_shards = is_postponed || (!group.targets.is_empty() && heartbeats.any(is_new));
     if takes_shards
+        && group.metadata_correction.is_none()
         && txn.state.replication != Replication::Lagging
         && txn.env.store.is_replicated(txn.group)
         && !txn.env.store.replicas_confirm(txn.group, max_replica_wait(txn)).await
@@ -98,7 +101,8 @@ async fn check_replicas_before_join(txn: &mut Txn<'_>, batch: &Batch<'_>) {
     }
 }
 
-/// A heartbeat can wait for the commit ahead and for its own, and has a third of a lease.
+/// A heartbeat can wait for the commit ahead and for its own, and has a third of a lease. A check that runs
+/// out adds little to that, because the commits after it wait only briefly.
 fn max_replica_wait(txn: &Txn<'_>) -> Duration {
     txn.state.lease(txn.env.settings) / 6
 }

@@ -66,6 +66,11 @@ impl Proxy {
         });
     }
 
+    /// Sends new connections to `port`, and leaves the open ones where they are.
+    pub fn send_new_connections_to(&self, port: u16) {
+        self.shared.update(|state| state.upstream = Some(port));
+    }
+
     /// Starts or ends a network partition. Connections stay open, and data arrives when it ends.
     pub fn set_partitioned(&self, partitioned: bool) {
         self.shared.update(|state| state.partitioned = partitioned);

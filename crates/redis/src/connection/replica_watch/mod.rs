@@ -180,7 +180,9 @@ impl ReplicaWatch {
     /// Decides whether to ask the master now.
     pub(super) fn is_poll_due(&self) -> bool {
         let mut state = self.state.lock();
-        let is_close = state.is_replicated() && !state.is_demoted;
+        // Outside a cluster, the next connection leads to the new master.
+        let has_retired = state.is_demoted && matches!(self.witness, Witness::Cluster(..));
+        let is_close = state.is_replicated() && !has_retired;
         if !is_close && state.polled_at.is_some_and(|at| at.elapsed() < DISCOVERY_INTERVAL) {
             return false;
         }
@@ -258,9 +260,10 @@ impl ReplicaWatch {
             return Wait { replicas: 0, timeout: Duration::ZERO };
         }
         let timeout = if required > 0 { ROUND_WAIT_WITHOUT_OFFSETS } else { ROUND_WAIT };
-        if outsiders > 0
-            && state.waited_for_outsiders_at.is_none_or(|at| at.elapsed() >= OUTSIDER_WAIT_INTERVAL)
-        {
+        let is_retry_due =
+            state.waited_for_outsiders_at.is_none_or(|at| at.elapsed() >= OUTSIDER_WAIT_INTERVAL);
+        let waits_for_lost = purpose == Purpose::LaterRound && state.in_sync.is_in_doubt();
+        if outsiders > 0 && (is_retry_due || waits_for_lost) {
             state.waited_for_outsiders_at = Some(Instant::now());
             return Wait { replicas: required.saturating_add(outsiders), timeout };
         }
@@ -300,7 +303,13 @@ impl ReplicaWatch {
             }
             Some(Err(_)) | None => {}
         }
-        let Some(info) = master else { return };
+        let Some(info) = master else {
+            // A demotion need not close the connection, which would keep all others from the new master.
+            if state.is_demoted && state.in_sync.has_had_replicas() && matches!(self.witness, Witness::None) {
+                connection.disconnect_unless(None);
+            }
+            return;
+        };
         let process = connection.last_process();
         let has_written = state.written_generation == Some(connection.generation());
         let wait_count = status.wait_count().filter(|_| has_written);
