@@ -223,10 +223,6 @@ fn describe_shortfalls(shortfalls: &[ReplicaShortfall]) -> Option<String> {
     let shortfall =
         rsc_protocol::instance::describe_shortfall(*required, *configured, *confirmed, slow_replicas);
     let can_do_without_slow = !slow_replicas.is_empty() && confirmed >= configured;
-    let advice = if can_do_without_slow {
-        "repair or stop a slow replica, or attach it to another replica"
-    } else {
-        "restore the replicas"
-    };
+    let advice = if can_do_without_slow { "repair or stop a slow replica" } else { "restore the replicas" };
     Some(format!("streams wait for the replicas of {node}{others}: {shortfall}; {advice}"))
 }

@@ -91,7 +91,8 @@ impl ReplicaRisk {
                 format!("writes to {node} have no replica, so a failover can lose them; {advice}")
             }
             Self::TooSlow { slow_replicas } => format!(
-                "writes to {node} do not wait for {}, which is too slow; repair it before it is promoted",
+                "writes to {node} do not wait for {}, which is too slow; repair or stop it, because \
+                 promoting it would lose writes",
                 slow_replicas.join(" and ")
             ),
             Self::Chosen { address } => format!(

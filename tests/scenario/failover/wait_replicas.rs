@@ -126,6 +126,31 @@ async fn no_coordinator_revokes_a_shard_for_a_member_that_joins_without_replicas
 }
 
 #[tokio::test]
+async fn health_reports_no_loss_for_a_join_that_was_never_confirmed() {
+    let settings = SentinelSettings { replicas: 1, down_after_ms: 60_000, ..Default::default() };
+    let redis = RedisSentinel::start_with(settings);
+    let daemon = daemon(&redis).start();
+    let api = daemon.api();
+    wait_for_replicas(&api).await;
+    let group = api.create_stream("orders", 2).await;
+    let mut members = vec![Member::new(&api, &group, "a")];
+    heartbeat_until_stable(&api, &group, &mut members).await;
+    let master = redis.server(redis.master());
+    let key = Keys::default().metadata(&group);
+    let before_join = master.dump(&key).await.unwrap();
+    redis.cut_replication();
+    Member::new(&api, &group, "b").heartbeat().await;
+    members[0].heartbeat().await;
+
+    master.restore(&key, &before_join).await;
+
+    assert_eq!(members[0].heartbeat().await.status, Status::SyncMetadata);
+    assert_eq!(members[0].owned.len(), 2);
+    let report = health(&api).await["persistenceProblems"].to_string();
+    assert!(!report.contains("lost writes"), "{report}");
+}
+
+#[tokio::test]
 async fn dead_replica_does_not_delay_renewals() {
     let redis = RedisSentinel::start_with(SentinelSettings {
         replicas: 1,

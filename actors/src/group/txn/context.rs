@@ -12,7 +12,7 @@ use crate::config::{MAX_CONFLICT_RETRIES, MAX_UNKNOWN_OUTCOME_RETRIES};
 use crate::error::{Absence, TxnError};
 use crate::group::env::Env;
 use crate::group::grace::{GraceCause, Loss};
-use crate::group::state::ActorState;
+use crate::group::state::{ActorState, Replication};
 use crate::handle::message::{Envelope, Replies};
 use crate::metrics;
 use crate::storage::trackers::write_errors::Scope;
@@ -243,7 +243,8 @@ impl<'a> Txn<'a> {
             // Any failover can lose renewals. Only without replicas to wait for does that suggest that
             // acknowledged messages were lost with them.
             GraceCause::VersionRegressed(Loss::Renewals) => !self.env.store.is_replicated(group),
-            GraceCause::VersionRegressed(Loss::Changes) => true,
+            // It can also lose a change that the replicas have not confirmed.
+            GraceCause::VersionRegressed(Loss::Changes) => self.state.replication != Replication::Lagging,
             _ => false,
         };
         if is_data_at_risk {

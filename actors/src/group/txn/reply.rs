@@ -18,7 +18,10 @@ pub(super) fn success(txn: &mut Txn<'_>, batch: &mut Batch<'_>, committed: Commi
     let settings = txn.env.settings;
     let state = &mut *txn.state;
     log_transitions(&decision);
-    if decision.stats.evidence_of_loss > 0 {
+    // The members' reports repeat a loss that is known already, and has been judged when it was found.
+    let is_first_sign = state.lost_version.is_none()
+        && decision.stats.corrections_started > decision.stats.corrections_restarted;
+    if is_first_sign && decision.stats.evidence_of_loss > 0 {
         txn.env.trackers.lost_writes.record();
     }
     state.lost_version = None;

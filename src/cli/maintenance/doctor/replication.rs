@@ -105,7 +105,7 @@ async fn check_sentinel_channel(redis: &RedisContext, report: &mut Report) {
         ID,
         format!("user {user}"),
         format!("{command} is denied: if sentinels fail over behind this address, writes can be lost or wait longer"),
-        format!("ACL SETUSER {} {CHANNEL_RULES}, without the channel if it has all channels; do the same for each \
+        format!("in redis-cli, run ACL SETUSER {} {CHANNEL_RULES}, without the channel if it has all channels; do the same for each \
              application's user", redis_quote(user)),
     );
 }

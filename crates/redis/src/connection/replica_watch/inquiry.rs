@@ -95,7 +95,8 @@ impl ReplicaWatch {
         match Listener::subscribe(connection).await {
             Ok(listener) => *inquiry = Inquiry::Listening(Box::new(listener)),
             Err(CommandError::Rejected(error)) if error.is_command_unavailable() => {
-                tracing::debug!(%error, "cannot overhear the sentinels");
+                let hint = "grant this Redis user &__sentinel__:hello +subscribe +client|info";
+                tracing::warn!(%error, hint, "SUBSCRIBE is denied; a failover behind a proxy can lose writes");
                 *inquiry = Inquiry::Refused;
             }
             Err(error) => tracing::debug!(?error, "cannot subscribe to the sentinels' channel"),
