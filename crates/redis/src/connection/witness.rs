@@ -3,7 +3,7 @@
 //!
 //! The witnesses are those who would elect a new master: the sentinels, or the masters of a cluster.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -79,23 +79,35 @@ async fn ask_cluster_node(connection: &Arc<Connection>, pongs: &Mutex<DirectPong
     pongs.lock().testimony(nodes, server_time, asked_at)
 }
 
-/// When each of the other masters is known to have last answered a cluster node's own ping, by its ID.
+/// A master counts as cut off once a ping to it has gone unanswered for this long.
+const MAX_PING_TIME: Duration = Duration::from_secs(1);
+
+/// After a partition, pongs count only from this time on. An election that it has started is over by then.
+const ELECTION_TIME: Duration = Duration::from_secs(3);
+
+/// What a cluster node's own pings have shown about the other masters, by their IDs.
 ///
 /// `pong-recv` also rises when a third node reports a pong, which shows nothing about a partition between the
 /// two. Such gossip carries whole seconds. It soon overwrites a direct pong, so those are remembered.
 #[derive(Debug, Default)]
-pub(super) struct DirectPongs(HashMap<String, Instant>);
+pub(super) struct DirectPongs {
+    heard_at: HashMap<String, Instant>,
+    cut_off: HashSet<String>,
+    /// When a master that had been cut off last came back.
+    healed_at: Option<Instant>,
+}
 
 impl DirectPongs {
     /// Interprets the reply to `CLUSTER NODES` of a master whose clock then showed `server_time`.
     pub(super) fn testimony(&mut self, nodes: &str, server_time: Duration, asked_at: Instant) -> Testimony {
-        let mut earlier = std::mem::take(&mut self.0);
+        let mut earlier = std::mem::take(&mut self.heard_at);
+        let cut_off_earlier = std::mem::take(&mut self.cut_off);
         let mut voters = 0;
         let mut reachable = 0;
         let mut silences = Vec::new();
         for line in nodes.lines() {
             let fields: Vec<&str> = line.split(' ').collect();
-            let [id, _address, flags, _master, _ping_sent, pong_received, _epoch, _link, slots @ ..] =
+            let [id, _address, flags, _master, ping_sent, pong_received, _epoch, _link, slots @ ..] =
                 &fields[..]
             else {
                 continue;
@@ -106,7 +118,15 @@ impl DirectPongs {
             }
             voters += 1;
             let has_flag = |name: &str| flags.split(',').any(|flag| flag == name);
-            if has_flag("fail") || has_flag("fail?") {
+            let is_failing = has_flag("fail") || has_flag("fail?");
+            let ping_sent =
+                ping_sent.parse().ok().filter(|milliseconds| *milliseconds > 0).map(Duration::from_millis);
+            if is_failing || ping_sent.is_some_and(|sent| sent + MAX_PING_TIME <= server_time) {
+                self.cut_off.insert((*id).to_owned());
+            } else if cut_off_earlier.contains(*id) {
+                self.healed_at = Some(asked_at);
+            }
+            if is_failing {
                 continue;
             }
             reachable += 1;
@@ -120,12 +140,15 @@ impl DirectPongs {
             if let Some(heard_at) =
                 silence.and_then(|silence| asked_at.checked_sub(silence)).or(earlier.remove(*id))
             {
-                self.0.insert((*id).to_owned(), heard_at);
+                self.heard_at.insert((*id).to_owned(), heard_at);
                 silences.push(asked_at.saturating_duration_since(heard_at));
             }
         }
         if reachable * 2 <= voters {
             return Testimony::Isolated;
+        }
+        if self.healed_at.is_some_and(|at| asked_at < at + ELECTION_TIME) {
+            return Testimony::Unheard;
         }
         Testimony::of_majority(silences, voters, asked_at)
     }
@@ -169,6 +192,21 @@ mod tests {
         };
         let heard = Testimony::HeardAt(now - Duration::from_millis(2_500));
         assert_eq!([99_000, 97_500, 99_000].map(&mut testimony), [Testimony::Unheard, heard, heard]);
+    }
+
+    #[test]
+    fn pongs_count_only_three_seconds_after_a_partition_has_healed() {
+        let start = Instant::now() + Duration::from_secs(100);
+        let mut pongs = DirectPongs::default();
+        let mut vouches = |(second, ping_and_pong): (u64, &str)| {
+            let nodes = format!(
+                "a :1@2 myself,master - 0 0 1 connected 0\nb :1@2 master - {ping_and_pong} 2 connected 1"
+            );
+            let asked_at = start + Duration::from_secs(second);
+            matches!(pongs.testimony(&nodes, Duration::from_secs(100), asked_at), Testimony::HeardAt(_))
+        };
+        let replies = [(0, "95500 94000"), (1, "0 99500"), (3, "0 99500"), (4, "0 99500")];
+        assert_eq!(replies.map(&mut vouches), [false, false, false, true]);
     }
 
     #[test]

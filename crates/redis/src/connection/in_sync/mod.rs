@@ -104,6 +104,8 @@ pub(super) struct InSyncReplicas {
     /// One for each sentinel that has replied.
     rankings: Vec<Ranking>,
     has_had_members: bool,
+    /// Whether `WAIT` has ever counted a replica, here or for the coordinator.
+    has_wait_counted: bool,
     /// Whether the master has kept a backlog since before its first reply, for replicas that it then had.
     has_earlier_backlog: bool,
 }
@@ -113,19 +115,25 @@ impl InSyncReplicas {
     pub(super) fn announced(master: &ReplicatedMaster, requested_at: Instant) -> Self {
         let identity = Identity::announced(master, requested_at);
         let known = Master { identity, replicas: ReplicaSet::announced(master) };
-        InSyncReplicas { known: Some(known), has_had_members: true, ..Self::default() }
+        InSyncReplicas {
+            known: Some(known),
+            has_had_members: true,
+            has_wait_counted: master.replicas > 0,
+            ..Self::default()
+        }
     }
 
     /// Applies a reply, and returns the replicas that it has moved, by their addresses.
     pub(super) fn observe(&mut self, report: &Report<'_>) -> Vec<(String, Transition)> {
         self.identify(report);
+        self.has_wait_counted |= report.wait.is_some_and(|wait| wait.confirmed > 0);
         let is_vouched_for = self.is_vouched_for();
         let rankings = &self.rankings;
         let master = self.stranger.as_mut().map(|stranger| &mut stranger.master).or(self.known.as_mut());
         let Some(master) = master else { return Vec::new() };
         master.identity = Identity::of(report);
         let losses_before = master.replicas.latest_loss();
-        let mut transitions = master.replicas.update(report, rankings);
+        let mut transitions = master.replicas.update(report, rankings, self.has_wait_counted);
         // The testimony is older than a loss that this very reply shows.
         if is_vouched_for && master.replicas.latest_loss() <= losses_before {
             transitions.extend(master.replicas.release());

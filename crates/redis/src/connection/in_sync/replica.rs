@@ -61,6 +61,8 @@ pub(super) struct Surroundings {
     /// Whether another replica is in sync and keeps up.
     pub(super) has_other_member: bool,
     pub(super) prospect: Prospect,
+    /// Whether only `WAIT` can confirm writes, and it has never been seen to count a replica.
+    pub(super) is_wait_unproven: bool,
 }
 
 /// Whether a failover would promote a replica.
@@ -94,7 +96,7 @@ pub(crate) enum Transition {
     /// The master has been vouched for, so the replica has not replaced it.
     Released,
     Chosen,
-    /// It leaves without a doubt, because it cannot be promoted or has never confirmed a write.
+    /// It leaves without a doubt, because it cannot be promoted, or nothing may ever confirm a write.
     Dismissed,
 }
 
@@ -107,8 +109,6 @@ pub(super) struct Replica {
     pub(super) surroundings: Surroundings,
     /// Whether it has been slow or has relapsed, and has not joined since.
     pub(super) is_on_probation: bool,
-    /// Whether it has ever been current.
-    is_proven: bool,
     losses: u32,
     /// The latest replies in which it was not current, was listed, and was following.
     troubled_at: Option<Instant>,
@@ -119,7 +119,7 @@ pub(super) struct Replica {
 impl Replica {
     /// Returns one that a coordinator has announced as in sync.
     pub(super) fn announced_in_sync() -> Self {
-        Replica { standing: Standing::InSync, is_proven: true, ..Self::default() }
+        Replica { standing: Standing::InSync, ..Self::default() }
     }
 
     /// Returns one that a coordinator has announced as too slow. One reply would not show that.
@@ -164,7 +164,6 @@ impl Replica {
         if self.is_on_probation {
             self.troubled_at.get_or_insert(now);
         }
-        self.is_proven |= self.listing.condition == Condition::Current;
         if self.keeps_up() {
             if self.troubled_at.take_if(|at| *at + MEMORY <= now).is_some() {
                 self.losses = 0;
@@ -184,7 +183,7 @@ impl Replica {
         }
         match (self.standing, self.listing.condition) {
             (Standing::InSync, _) if self.keeps_up() => None,
-            (Standing::InSync, Condition::Slow { .. }) if !self.is_proven => {
+            (Standing::InSync, Condition::Slow { .. }) if self.surroundings.is_wait_unproven => {
                 Some((Standing::Outside, Transition::Dismissed))
             }
             (Standing::InSync, Condition::Slow { behind }) => {
@@ -238,7 +237,7 @@ impl Replica {
     ///
     /// The last replica is let go once it has stopped following, or its master could not outlive it.
     fn stays_chosen(&self) -> bool {
-        let Surroundings { has_other_member, prospect } = self.surroundings;
+        let Surroundings { has_other_member, prospect, .. } = self.surroundings;
         prospect == Prospect::Next && (self.listing.is_following || has_other_member)
     }
 }

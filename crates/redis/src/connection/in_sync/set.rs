@@ -76,12 +76,17 @@ impl ReplicaSet {
     }
 
     /// Applies a reply of this set's master.
-    pub(super) fn update(&mut self, report: &Report<'_>, rankings: &[Ranking]) -> Vec<(String, Transition)> {
+    pub(super) fn update(
+        &mut self,
+        report: &Report<'_>,
+        rankings: &[Ranking],
+        has_wait_counted: bool,
+    ) -> Vec<(String, Transition)> {
         self.first_reply_at.get_or_insert(report.received_at);
         self.offsets.record(report);
         self.count_waits(report);
         self.apply_listings(report);
-        self.compare_replicas(report, rankings);
+        self.compare_replicas(report, rankings, self.lacks_offsets() && !has_wait_counted);
         let transitions = self.move_replicas(|replica| replica.update(report.sent_at, report.received_at));
         self.by_address.retain(|_, replicas| {
             replicas.retain(|replica| !replica.is_gone(report.received_at));
@@ -155,7 +160,7 @@ impl ReplicaSet {
     }
 
     /// Gives each replica its surroundings, and holds it to the stricter limit if another member meets that.
-    fn compare_replicas(&mut self, report: &Report<'_>, rankings: &[Ranking]) {
+    fn compare_replicas(&mut self, report: &Report<'_>, rankings: &[Ranking], is_wait_unproven: bool) {
         let recent_offset = self.offsets.before(MAX_LAG_BESIDE_MEMBER, report.sent_at);
         let is_recent = |replica: &Replica| replica.listing.offset.0 >= recent_offset;
         let keeps_up = |replica: &Replica| {
@@ -174,7 +179,7 @@ impl ReplicaSet {
             };
             for replica in replicas {
                 let has_other_member = healthy_members > usize::from(keeps_up(replica));
-                replica.surroundings = Surroundings { has_other_member, prospect };
+                replica.surroundings = Surroundings { has_other_member, prospect, is_wait_unproven };
                 if has_other_member && replica.listing.condition == Condition::Current && !is_recent(replica)
                 {
                     replica.listing.condition = Condition::Slow { behind: MAX_LAG_BESIDE_MEMBER };

@@ -58,10 +58,11 @@ fn run(plan: Plan) -> Outcome {
             writes.push(Write { started_ms: now_ms, ended_ms: None, is_confirmed: false });
         };
         world.step(now_ms);
-        if plan.coordinator_restarts_ms.contains(&now_ms) {
+        let is_restart = plan.coordinator_restarts_ms.contains(&now_ms);
+        if is_restart {
             coordinator = Process::default();
         }
-        if coordinator.write.is_none() && now_ms % 4_000 == 200 {
+        if coordinator.write.is_none() && (is_restart || now_ms % 4_000 == 200) {
             start_write(&mut coordinator);
         }
         let announcement = || coordinator.announce(world.instant(now_ms));

@@ -225,7 +225,9 @@ impl World {
     pub(super) fn cluster_nodes(&self, index: usize) -> String {
         let gossip_ms = self.now_ms / 1_000 * 1_000 + u64::from(self.makes(Mistake::BelievesGossip));
         let pong_ms = self.pinged_at_ms[index].max(gossip_ms);
-        format!("a :1@2 myself,master - 0 0 1 connected 0\nb :1@2 master - 0 {pong_ms} 2 connected 1")
+        let ping_ms =
+            Some(self.pinged_at_ms[index] + 1_000).filter(|sent_ms| *sent_ms < self.now_ms).unwrap_or(0);
+        format!("a :1@2 myself,master - 0 0 1 connected 0\nb :1@2 master - {ping_ms} {pong_ms} 2 connected 1")
     }
 
     /// Returns what a subscriber at the server at `index` receives now.
