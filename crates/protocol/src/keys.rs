@@ -162,6 +162,15 @@ pub fn receipt_key(stream_prefix: &str, shard: u32, producer_id: u128) -> String
     format!("{stream_prefix}:receipt:{{{stream_prefix}:{shard}}}:{producer_id:032x}")
 }
 
+/// Returns the key of an outbox's marker for a shard, which is in the shard's cluster slot
+/// (protocol: "Outbox markers").
+///
+/// It matches the ACL pattern for receipts, so every producer may use it.
+#[must_use]
+pub fn outbox_marker_key(stream_prefix: &str, shard: u32, outbox_id: u128) -> String {
+    format!("{stream_prefix}:receipt:outbox:{{{stream_prefix}:{shard}}}:{outbox_id:032x}")
+}
+
 /// Returns the key of a group's mailbox, which is in the shard's cluster slot (protocol: "Blocked keys").
 ///
 /// No key of a producer ends like this one, so ACL patterns can exclude it whatever the names are.

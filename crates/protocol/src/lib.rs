@@ -52,6 +52,7 @@ mod open_enum;
 #[cfg(feature = "openapi")]
 mod openapi;
 pub mod ordering;
+pub mod outbox;
 pub mod pending;
 pub mod plan;
 pub mod problems;

@@ -46,6 +46,8 @@ pub enum PublishStatus {
     BadFence,
     /// The shard does not exist.
     NoStream,
+    /// The outbox's marker does not allow the batch (protocol: "Outbox markers").
+    Marker,
     /// Redis rejected a message.
     Error,
     /// The receipt was created, or the batch was cancelled.
@@ -66,6 +68,7 @@ impl PublishStatus {
             "FULL" => Some(Self::Full),
             "BAD_FENCE" => Some(Self::BadFence),
             "NO_STREAM" => Some(Self::NoStream),
+            "MARKER" => Some(Self::Marker),
             "ERROR" => Some(Self::Error),
             "EMPTY" => Some(Self::Empty),
             "NO_RECEIPT" => Some(Self::NoReceipt),

@@ -221,7 +221,7 @@ impl ProducerBuilder {
         let sender = (sender, connections);
         refresh::start(Arc::clone(&shared), coordinator, routing.request_timeout, fetches, sender)?;
         // Created first so that an early return drops it and stops the refresh thread.
-        let producer = Producer(Arc::new(Handle { shared: Arc::clone(&shared) }));
+        let producer = Producer(Arc::new(Handle { shared: Arc::clone(&shared), redis: Arc::clone(&redis) }));
         if let Some(rejected) = shared.first_response(Instant::now() + routing.request_timeout).await {
             return Err(StartError::Rejected(rejected));
         }

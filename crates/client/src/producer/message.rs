@@ -23,12 +23,18 @@ pub struct Message {
     pub(super) key: Vec<u8>,
     pub(super) fields: Vec<(Vec<u8>, Vec<u8>)>,
     trace: Option<TraceContext>,
+    only_group: Option<Box<str>>,
 }
 
 impl Message {
     /// Creates a message. Add its data or at least one field before publishing it.
     pub fn new(key: impl AsRef<[u8]>) -> Self {
-        Message { key: key.as_ref().to_vec(), fields: Vec::new(), trace: trace_context::current() }
+        Message {
+            key: key.as_ref().to_vec(),
+            fields: Vec::new(),
+            trace: trace_context::current(),
+            only_group: None,
+        }
     }
 
     /// Appends the field `data`, with `data` as a JSON document (protocol: "Typed messages").
@@ -57,6 +63,14 @@ impl Message {
         self
     }
 
+    /// Makes every other consumer group skip the message. Only `rsc relay` offers this.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn only_group(mut self, group: &str) -> Self {
+        self.only_group = Some(group.into());
+        self
+    }
+
     /// Returns the fields to store: the application's, then the envelope.
     pub(super) fn stored_fields(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
         let trace = self.trace.as_ref();
@@ -64,6 +78,7 @@ impl Message {
             (envelope::KEY, Some(self.key.as_slice())),
             (envelope::TRACEPARENT, trace.map(|trace| trace.parent.as_bytes())),
             (envelope::TRACESTATE, trace.and_then(|trace| trace.state.as_deref()).map(str::as_bytes)),
+            (envelope::ONLY_GROUP, self.only_group.as_deref().map(str::as_bytes)),
         ];
         let envelope = envelope.into_iter().filter_map(|(name, value)| Some((name.as_bytes(), value?)));
         self.fields.iter().map(|(name, value)| (name.as_slice(), value.as_slice())).chain(envelope)

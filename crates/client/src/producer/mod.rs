@@ -52,6 +52,7 @@ mod health;
 mod message;
 mod metrics;
 mod open_call;
+mod outbox;
 mod permissions;
 mod publish;
 mod receipt;
@@ -74,6 +75,7 @@ pub use message::{Message, Published};
 
 use crate::error::{RequestError, StartError};
 use crate::readiness::StartDeadline;
+use crate::transport::redis::Redis;
 use shared::Shared;
 
 /// Publishes messages to the shards of one stream.
@@ -86,6 +88,7 @@ pub struct Producer(Arc<Handle>);
 /// Closes the producer on drop. `Shared` cannot, because the background threads also hold it.
 struct Handle {
     shared: Arc<Shared>,
+    redis: Arc<Redis>,
 }
 
 impl Drop for Handle {
@@ -142,7 +145,7 @@ impl Producer {
     }
 
     async fn publish_one(&self, message: Message) -> Result<Published, PublishError> {
-        let mut outcomes = publish::publish(&self.0.shared, vec![message]).await;
+        let mut outcomes = publish::publish(&self.0.shared, vec![message], None).await;
         outcomes.pop().unwrap_or(Err(PublishError::Closed))
     }
 
@@ -152,7 +155,7 @@ impl Producer {
     /// its key are not sent, and fail with [`PublishError::EarlierFailed`]. Other keys go on. All messages
     /// must be sent within the publish timeout.
     pub async fn publish_batch(&self, messages: Vec<Message>) -> Vec<Result<Published, PublishError>> {
-        publish::publish(&self.0.shared, messages).await
+        publish::publish(&self.0.shared, messages, None).await
     }
 
     /// Returns the state of the producer's routing and Redis permissions.

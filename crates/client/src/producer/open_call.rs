@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::error::PublishError;
 use super::message::Message;
-use super::publish::{Call, Outcome};
+use super::publish::{Call, Outcome, SharedMarking};
 
 /// A call that has not been replied to.
 pub(super) struct OpenCall {
@@ -27,6 +27,10 @@ impl OpenCall {
 
     pub(super) fn messages(&self) -> &Arc<Vec<Message>> {
         &self.call.messages
+    }
+
+    pub(super) fn marking(&self) -> Option<&SharedMarking> {
+        self.call.marking.as_ref()
     }
 
     pub(super) fn is_cancelled(&self) -> bool {

@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
+use rsc_protocol::outbox::Marking;
 use rsc_redis::ErrorDetail;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
@@ -17,20 +19,28 @@ const SENDER_GRACE: Duration = Duration::from_secs(5);
 
 pub(super) type Outcome = Result<Published, PublishError>;
 
+/// The numbers of a call that publishes rows of an outbox. Its batches record their outcomes here.
+pub(super) type SharedMarking = Arc<Mutex<Marking>>;
+
 /// One call of `publish` or `publish_batch`.
 pub(super) struct Call {
     /// Shared with the batches in flight.
     pub(super) messages: Arc<Vec<Message>>,
+    pub(super) marking: Option<SharedMarking>,
     /// Closed if the call was cancelled.
     pub(super) reply: oneshot::Sender<Vec<Outcome>>,
 }
 
 /// Publishes messages and returns their outcomes in the same order.
-pub(super) async fn publish(shared: &Shared, messages: Vec<Message>) -> Vec<Outcome> {
+pub(super) async fn publish(
+    shared: &Shared,
+    messages: Vec<Message>,
+    marking: Option<SharedMarking>,
+) -> Vec<Outcome> {
     let started = Instant::now();
     let count = messages.len();
     let (reply, outcomes) = oneshot::channel();
-    let call = Call { messages: Arc::new(messages), reply };
+    let call = Call { messages: Arc::new(messages), marking, reply };
     let outcomes = if shared.inbox.send(Input::Publish(call)).is_err() {
         vec![Err(shared.closed_error()); count]
     } else if let Ok(Ok(outcomes)) = timeout_at(started + shared.max_call_time + SENDER_GRACE, outcomes).await

@@ -202,10 +202,8 @@ impl Sender<'_> {
             let index = (publish_id - first_id) as usize;
             if open.is_cancelled() {
                 self.finish(publish_id, Err(PublishError::Closed));
-            } else if let Err(error) = open.check_order(index) {
+            } else if let Err(error) = request.add(publish_id, open, index) {
                 self.finish(publish_id, Err(error));
-            } else {
-                request.add(publish_id, open.messages(), index);
             }
         }
         self.requests.push((request, self.receipts.take(self.shared, batch.shard)));

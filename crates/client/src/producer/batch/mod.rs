@@ -1,5 +1,6 @@
 //! Sends one batch to its shard and works out which messages were written.
 
+mod marker;
 mod resend;
 
 use std::sync::Arc;
@@ -16,9 +17,11 @@ use rsc_redis::{
 };
 use thiserror::Error;
 
+use self::marker::BatchMarker;
 use super::command::{Lua, PUBLISH_SCRIPT, write_batch};
 use super::error::PublishError;
 use super::message::{Message, Published};
+use super::open_call::OpenCall;
 use super::publish::Outcome;
 use super::receipt::Receipt;
 use super::shared::Shared;
@@ -51,6 +54,8 @@ struct Target {
     /// The layout to raise the fence to.
     layout: ShardLayout,
     only_raises_fence: bool,
+    /// Set if the messages are rows of an outbox.
+    marker: Option<BatchMarker>,
 }
 
 /// How a batch ended.
@@ -132,6 +137,7 @@ impl<'a> Request<'a> {
             fence_key: fence_key(&shared.stream, batch.shard),
             layout: batch.layout,
             only_raises_fence: batch.publish_ids.is_empty(),
+            marker: None,
         };
         Request {
             shared,
@@ -151,10 +157,20 @@ impl<'a> Request<'a> {
         self.target.shard
     }
 
-    /// Adds the message at `index` of a call's `messages`.
-    pub(super) fn add(&mut self, publish_id: u64, messages: &Arc<Vec<Message>>, index: usize) {
+    /// Adds the message at `index` of a call.
+    ///
+    /// # Errors
+    /// Fails if the message follows a failed one with its key, or its outbox has no number for this batch.
+    pub(super) fn add(&mut self, publish_id: u64, call: &OpenCall, index: usize) -> Result<(), PublishError> {
+        call.check_order(index)?;
+        if let Some(marking) = call.marking()
+            && self.target.marker.is_none()
+        {
+            self.target.marker = Some(BatchMarker::new(marking, &self.target)?);
+        }
         self.publish_ids.push(publish_id);
-        self.messages.push((Arc::clone(messages), index));
+        self.messages.push((Arc::clone(call.messages()), index));
+        Ok(())
     }
 
     /// Sends the batch. Ends within [`Shared::max_batch_time`].
@@ -246,9 +262,15 @@ impl<'a> Request<'a> {
 
     /// Builds a call with the keys and arguments of `publish.lua`, and optionally one more key.
     fn script_call(&self, script: &Lua, receipt_key: Option<&str>) -> Cmd {
-        let keys = [Some(self.target.stream_key.as_str()), Some(self.target.fence_key.as_str()), receipt_key];
-        let mut call = script.call(&keys.into_iter().flatten().collect::<Vec<_>>());
+        let Target { stream_key, fence_key, marker, .. } = &self.target;
+        let mut keys = vec![stream_key.as_str(), fence_key.as_str()];
+        keys.extend(marker.as_ref().map(BatchMarker::key));
+        keys.extend(receipt_key);
+        let mut call = script.call(&keys);
         write_batch(&mut call, self.target.layout, self.messages());
+        if let Some(marker) = marker {
+            marker.write_arguments(&mut call);
+        }
         call
     }
 
@@ -378,11 +400,20 @@ impl Target {
                     }
                 }
             }
+            PublishStatus::Marker => {
+                let refusal = self.marker.as_ref().and_then(|marker| marker.refuse(detail(0)?));
+                self.classify(CommandError::Rejected(refusal.ok_or_else(malformed)?))
+            }
             PublishStatus::Error => {
                 self.classify(CommandError::Rejected(server_error(detail(0).unwrap_or("ERR"))))
             }
             _ => return Err(malformed()),
         };
+        if let Some(marker) = &self.marker
+            && !ids.is_empty()
+        {
+            marker.confirm();
+        }
         let outcomes = ids.into_iter().map(|id| Ok(self.published(id))).collect();
         Ok(Ending { outcomes, stop })
     }
