@@ -4,21 +4,26 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use crate::outbox::Outbox;
+use crate::database::Database;
+use crate::error::DatabaseError;
 use crate::warnings::WarningLimit;
 
-/// Each check scans the table, which has no index on `created_at`.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The alert `RscOutboxLate` has the same limit.
 const LATE_SECONDS: f64 = 60.0;
 
+struct OldestRow {
+    stream: String,
+    age_seconds: f64,
+}
+
 /// Runs until the process exits. It has its own connection, so a relay that waits does not delay it.
-pub(crate) async fn watch(mut outbox: Outbox) {
+pub(crate) async fn watch(database: Database) {
     const AGE: &str = "rsc_relay_oldest_row_age_seconds";
     metrics::describe_gauge!(AGE, "Age of the oldest row in the outbox, or NaN while it cannot be read.");
     let mut warnings = WarningLimit::default();
     loop {
-        let age_seconds = match outbox.oldest_row().await {
+        let age_seconds = match oldest_row(&database).await {
             Ok(None) => 0.0,
             Ok(Some(row)) => {
                 if row.age_seconds > LATE_SECONDS && warnings.allows() {
@@ -37,4 +42,11 @@ pub(crate) async fn watch(mut outbox: Outbox) {
         metrics::gauge!(AGE).set(age_seconds);
         sleep(CHECK_INTERVAL).await;
     }
+}
+
+async fn oldest_row(database: &Database) -> Result<Option<OldestRow>, DatabaseError> {
+    let rows = database.query(&database.statements.oldest_row, &[]).await?;
+    let Some(row) = rows.first() else { return Ok(None) };
+    let stream = String::from_utf8_lossy(row.try_get(0)?).into_owned();
+    Ok(Some(OldestRow { stream, age_seconds: row.try_get(1)? }))
 }

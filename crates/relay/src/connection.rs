@@ -18,7 +18,7 @@ use crate::tls::Verification;
 use crate::url::DatabaseUrl;
 
 /// The limit for connecting, and for each statement. TCP alone needs minutes to notice a vanished host.
-const TIMEOUT: Duration = Duration::from_secs(15);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(15);
 
 pub(crate) type Parameter<'a> = (&'a (dyn ToSql + Sync), Type);
 
@@ -58,17 +58,18 @@ impl Connection {
         self.client.is_closed()
     }
 
-    /// Runs a statement. After an error, the connection must not be used again.
+    /// Runs a statement. After a timeout, the connection must not be used again.
     pub(crate) async fn query(
         &self,
         statement: &str,
         parameters: &[Parameter<'_>],
+        time_limit: Duration,
     ) -> Result<Vec<Row>, DatabaseError> {
-        match timeout(TIMEOUT, self.client.query_typed(statement, parameters)).await {
+        match timeout(time_limit, self.client.query_typed(statement, parameters)).await {
             Ok(rows) => Ok(rows?),
             Err(_) => {
                 self.cancel().await;
-                Err(DatabaseError::TimedOut(TIMEOUT))
+                Err(DatabaseError::TimedOut(time_limit))
             }
         }
     }

@@ -25,6 +25,17 @@ pub(crate) enum DatabaseError {
          BYPASSRLS, or ALTER TABLE {table} DISABLE ROW LEVEL SECURITY"
     )]
     RowSecurity { table: String, role: String },
+    #[error(
+        "outbox.id has no sequence; give the tables the columns and types that `rsc relay --print-schema` shows"
+    )]
+    NoSequence,
+    #[error(
+        "the sequence of outbox.id is below the waiting row {id}, so new rows would overtake older ones; \
+         renumber the new rows and setval the sequence, with the SQL in docs/runbooks/outbox-late.md"
+    )]
+    SequenceBehind { id: i64 },
+    #[error("outbox_lease.marks is damaged: {0}")]
+    Marks(serde_json::Error),
     #[error("published rows remain after their DELETE; remove the trigger, rule or policy that keeps them")]
     RowsKept,
 }
@@ -61,18 +72,47 @@ fn describe(error: &tokio_postgres::Error) -> String {
     }
 }
 
-fn hint(code: &SqlState) -> Option<&'static str> {
+impl DatabaseError {
+    /// Returns whether a concurrent transaction has failed the statement, which can be repeated at once.
+    pub(crate) fn is_conflict(&self) -> bool {
+        matches!(self.code(), Some(&SqlState::T_R_SERIALIZATION_FAILURE | &SqlState::T_R_DEADLOCK_DETECTED))
+    }
+
+    pub(crate) fn is_lock_timeout(&self) -> bool {
+        self.code() == Some(&SqlState::LOCK_NOT_AVAILABLE)
+    }
+
+    /// Returns whether a lock, a constraint or a trigger has refused a row, so that others may pass.
+    pub(crate) fn is_caused_by_row(&self) -> bool {
+        /// The classes of data exceptions, constraint violations, and exceptions of PL/pgSQL.
+        const CLASSES: [&str; 3] = ["22", "23", "P0"];
+        let has_class = |code: &SqlState| CLASSES.iter().any(|class| code.code().starts_with(class));
+        self.is_lock_timeout() || self.code().is_some_and(has_class)
+    }
+
+    fn code(&self) -> Option<&SqlState> {
+        match self {
+            DatabaseError::Postgres(error) => error.code(),
+            _ => None,
+        }
+    }
+}
+
+fn hint(code: &SqlState) -> Option<String> {
+    const PRIVILEGES: &str = "the relay's role needs CONNECT on the database, USAGE on the schema, GRANT SELECT, \
+         INSERT, UPDATE, DELETE ON outbox, outbox_lease, outbox_scheduled, outbox_sent, and GRANT SELECT ON \
+         outbox_id_seq";
     match *code {
-        SqlState::UNDEFINED_TABLE | SqlState::INVALID_SCHEMA_NAME => Some(
-            "create the tables with the SQL from `rsc relay --print-schema`, or add schema=NAME to the URL \
-             if they are in another schema",
-        ),
-        SqlState::INSUFFICIENT_PRIVILEGE => Some(
-            "the relay's role needs CONNECT on the database, USAGE on the schema, GRANT SELECT, DELETE ON \
-             outbox, and GRANT SELECT, INSERT, UPDATE ON outbox_lease",
-        ),
+        SqlState::UNDEFINED_TABLE | SqlState::INVALID_SCHEMA_NAME => Some(format!(
+            "create or upgrade the tables with the SQL from `rsc relay --print-schema`, or add schema=NAME to \
+             the URL if they are in another schema; {PRIVILEGES}"
+        )),
+        SqlState::INSUFFICIENT_PRIVILEGE => Some(PRIVILEGES.to_owned()),
         SqlState::UNDEFINED_COLUMN | SqlState::UNDEFINED_FUNCTION | SqlState::DATATYPE_MISMATCH => {
-            Some("give the tables the columns and types that `rsc relay --print-schema` shows")
+            Some(format!(
+                "give the tables the columns and types that `rsc relay --print-schema` shows, whose SQL also \
+             upgrades them; {PRIVILEGES}"
+            ))
         }
         _ => None,
     }

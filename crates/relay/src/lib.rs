@@ -4,13 +4,22 @@
 //! knows nothing of it.
 //!
 //! Each module imports only from those before it: `error`, `warnings`, `verifier`, `tls`, `url`,
-//! `connection`, `outbox`, `pass`, `stream`, `age`.
+//! `connection`, `event`, `pass`, `storage`, `check`, `stream`, `shards`, `statements`, `database`,
+//! `outbox`, `age`.
 
 mod age;
+mod check;
 mod connection;
+mod database;
 mod error;
+mod event;
 mod outbox;
 mod pass;
+mod shards;
+#[cfg(test)]
+mod simulation;
+mod statements;
+mod storage;
 mod stream;
 mod tls;
 mod url;
@@ -20,6 +29,7 @@ mod warnings;
 use std::collections::BTreeSet;
 use std::pin::pin;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use anyhow::{Context, bail};
 use clap::Args;
@@ -36,7 +46,8 @@ use rsc_process::stdio::print;
 use tokio::runtime::Builder;
 use tokio::sync::watch;
 
-use self::outbox::Outbox;
+use self::database::Database;
+use self::outbox::{Outbox, SharedConnections};
 use self::stream::{Mode, StreamRelay};
 use self::url::DatabaseUrl;
 
@@ -45,12 +56,16 @@ const SCHEMA: &str = include_str!("../schema.sql");
 const CLIENT_NAME: &str = "rsc-relay";
 /// The bytes that all streams together read at a time. Publishing holds a few copies of them.
 const READ_BYTES: usize = 2 * 1024 * 1024;
+const MAX_RESEND_WINDOW: Duration = Duration::from_hours(30 * 24);
+
+type Relay = StreamRelay<Outbox, Producer>;
 
 /// Publish the rows of a PostgreSQL outbox table.
 ///
 /// Your application inserts each event into the table outbox, in the transaction that causes it. The
-/// relay publishes each row at least once, those of a key in order, and then deletes it. Several relays
-/// may run: one at a time publishes a stream's rows. It creates and alters no table.
+/// relay publishes each row at least once, those of a key in order. It keeps the row in outbox_sent for
+/// a while, and sends it again if Redis loses it. Rows of outbox_scheduled enter the outbox when they are
+/// due. Several relays may run: one at a time publishes a stream's rows. It creates and alters no table.
 ///
 /// A wrong setup fails at the start. After that, the relay waits through outages. SIGTERM or SIGINT
 /// finishes the running batch; a second signal exits immediately. SIGHUP is ignored unless it runs on a
@@ -70,7 +85,10 @@ pub struct RelayArguments {
     /// published, or if the database fails
     #[arg(long)]
     once: bool,
-    /// Print the SQL that creates the tables, and exit
+    /// Keep published rows for this long, to send them again if Redis loses them; at most 30d
+    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = parse_resend_window)]
+    resend_window: Duration,
+    /// Print the SQL that creates or upgrades the tables, and exit
     #[arg(long, conflicts_with_all = ["streams", "once"])]
     print_schema: bool,
     #[command(flatten, next_help_heading = "Publishing")]
@@ -106,6 +124,11 @@ impl RelayArguments {
     }
 }
 
+fn parse_resend_window(text: &str) -> Result<Duration, String> {
+    let window = rsc_protocol::duration::parse(text).map_err(|error| error.to_string())?;
+    if window > MAX_RESEND_WINDOW { Err("must be at most 30d".to_owned()) } else { Ok(window) }
+}
+
 /// Runs `rsc relay` and returns its exit code.
 ///
 /// # Errors
@@ -131,44 +154,49 @@ async fn serve(arguments: &RelayArguments) -> anyhow::Result<ExitCode> {
     let readiness = arguments.status.serve()?;
     let mode = if arguments.once { Mode::Once } else { Mode::Service };
 
-    let starts = streams.iter().map(|stream| start(arguments, &database, stream, READ_BYTES / streams.len()));
-    let relays = tokio::select! {
-        relays = try_join_all(starts) => relays?,
+    let (relays, age_connection) = tokio::select! {
+        started = start(arguments, &database, &streams) => started?,
         () = signals.next() => return mode.after_signal().map(|()| ExitCode::SUCCESS),
     };
     if mode == Mode::Service {
-        tokio::spawn(age::watch(Outbox::new(&database)));
+        tokio::spawn(age::watch(age_connection));
     }
     readiness.set_check(|| None);
     tracing::info!(?streams, %database, "relay started");
     run_relays(relays, mode, &mut signals, &readiness).await.map(|()| ExitCode::SUCCESS)
 }
 
-/// Checks that the tables and the stream can be used.
+/// Checks that the tables and the streams can be used. Also returns a connection for the age metric.
 async fn start(
     arguments: &RelayArguments,
-    database: &DatabaseUrl,
-    stream: &str,
-    read_bytes: usize,
-) -> anyhow::Result<StreamRelay> {
-    let mut outbox = Outbox::new(database);
-    let connected = outbox.connect().await;
-    connected.map_err(|error| UsageError::new(format!("cannot use the database {database}: {error}")))?;
+    url: &DatabaseUrl,
+    streams: &BTreeSet<&str>,
+) -> anyhow::Result<(Vec<Relay>, Database)> {
+    let connected = Database::connect(url).await;
+    let database =
+        connected.map_err(|error| UsageError::new(format!("cannot use the database {url}: {error}")))?;
+    let age_connection = database.another();
+    let shared = SharedConnections::new(database);
 
-    let builder = arguments.producer.builder(&arguments.connection, CLIENT_NAME).stream(stream);
-    let producer = builder.start().await.map_err(start_error)?;
-    producer.wait_until_ready().await.map_err(start_error)?;
-    Ok(StreamRelay::new(stream, outbox, producer, read_bytes))
+    let start_stream = async |stream: &str| {
+        let builder = arguments.producer.builder(&arguments.connection, CLIENT_NAME).stream(stream);
+        let producer = builder.start().await.map_err(start_error)?;
+        producer.wait_until_ready().await.map_err(start_error)?;
+        let outbox = Outbox::new(stream, &shared, READ_BYTES / streams.len());
+        anyhow::Ok(StreamRelay::new(stream, outbox, producer, arguments.resend_window))
+    };
+    let relays = try_join_all(streams.iter().copied().map(start_stream)).await?;
+    Ok((relays, age_connection))
 }
 
 /// Runs the relays until all have ended, which a signal or a producer's fatal error asks them to do.
 async fn run_relays(
-    relays: Vec<StreamRelay>,
+    relays: Vec<Relay>,
     mode: Mode,
     signals: &mut Signals,
     readiness: &Readiness,
 ) -> anyhow::Result<()> {
-    let producers: Vec<Producer> = relays.iter().map(|relay| relay.producer().clone()).collect();
+    let producers: Vec<Producer> = relays.iter().map(|relay| relay.shards().clone()).collect();
     let fatal_errors = select_all(producers.iter().map(|producer| Box::pin(producer.fatal_error())));
     let (stop, is_stopping) = watch::channel(false);
     let runs = join_all(relays.into_iter().map(|relay| relay.run(mode, is_stopping.clone())));

@@ -1,257 +1,252 @@
-//! The statements on the tables `outbox` and `outbox_lease`.
-//!
-//! An outbox is nearly always empty when it is analyzed, so the planner expects few rows just when there is
-//! a backlog. It would then sort or scan the whole backlog for each batch. Two statements therefore hide a
-//! number from the planner in a subquery, which makes it choose the index whatever the statistics say.
+//! The tables of one stream in PostgreSQL.
 
+use std::cell::{Cell, RefCell};
+use std::time::SystemTime;
+
+use rsc_protocol::outbox::Marks;
 use tokio_postgres::Row;
-use tokio_postgres::types::{FromSql, Type};
 use uuid::Uuid;
 
-use crate::connection::{Connection, Parameter};
+use crate::database::{Database, Value, first_value};
 use crate::error::DatabaseError;
-use crate::url::DatabaseUrl;
+use crate::event::{Event, RowId};
+use crate::pass::Read;
+use crate::statements::{CHUNK_ROWS, Statement, Statements, WALK_ROWS};
+use crate::storage::{Batch, Lease, Restored, SentRow, Tables};
+use crate::warnings::WarningLimit;
 
-/// The most rows in one read.
-const READ_ROWS: usize = 1_000;
+/// The most due rows that one round skips because the outbox refuses them. The others then wait too.
+const MAX_REFUSED_ROWS: i64 = 100;
 
-/// A row of the outbox.
-pub(crate) struct Event {
-    pub(crate) id: Uuid,
-    pub(crate) key: String,
-    /// `None` only if the table lacks the schema's `NOT NULL`.
-    pub(crate) data: Option<String>,
+/// The connections that the streams of a process share.
+#[derive(Clone)]
+pub(crate) struct SharedConnections {
+    /// Checks, prunes and moves due rows, so that none of these delays publishing.
+    upkeep: Database,
+    /// Renews leases, which must not wait for a slow statement.
+    renewals: Database,
 }
 
-/// The result of one read, in the order of key and `id`.
-pub(crate) struct Batch {
-    pub(crate) events: Vec<Event>,
-    /// Whether the read has reached its limit of rows or bytes, so that more rows may follow.
-    pub(crate) is_full: bool,
+impl SharedConnections {
+    pub(crate) fn new(database: Database) -> Self {
+        SharedConnections { renewals: database.another(), upkeep: database }
+    }
 }
 
-pub(crate) struct OldestRow {
-    pub(crate) stream: String,
-    pub(crate) age_seconds: f64,
-}
-
-/// The tables, behind a connection that is replaced after any error.
 pub(crate) struct Outbox {
-    database: DatabaseUrl,
-    statements: Statements,
-    connection: Option<Connection>,
+    stream: String,
+    owner: Uuid,
+    database: Database,
+    shared: SharedConnections,
+    read_bytes: i64,
+    /// Follows how many rows fit into `read_bytes`, because the server visits all rows up to this limit.
+    walk_rows: Cell<i64>,
+    refusal_warnings: RefCell<WarningLimit>,
 }
 
 impl Outbox {
-    pub(crate) fn new(database: &DatabaseUrl) -> Self {
-        let statements = Statements::new(database.schema.as_deref());
-        Outbox { database: database.clone(), statements, connection: None }
-    }
-
-    /// Connects, and checks the server, the tables and the privileges.
-    pub(crate) async fn connect(&mut self) -> Result<(), DatabaseError> {
-        self.connection = Some(self.open().await?);
-        Ok(())
-    }
-
-    pub(crate) async fn has_rows(&mut self, stream: &str) -> Result<bool, DatabaseError> {
-        let rows = self.query(|statements| &statements.look, &[(&stream, Type::TEXT)]).await?;
-        Ok(!rows.is_empty())
-    }
-
-    /// Takes or renews the lease for 5 s. If another relay has it, writes nothing and returns false.
-    pub(crate) async fn take_lease(&mut self, stream: &str, owner: Uuid) -> Result<bool, DatabaseError> {
-        let parameters: [Parameter<'_>; 2] = [(&stream, Type::TEXT), (&owner, Type::UUID)];
-        let rows = self.query(|statements| &statements.take_lease, &parameters).await?;
-        Ok(!rows.is_empty())
-    }
-
-    pub(crate) async fn release_lease(&mut self, stream: &str, owner: Uuid) -> Result<(), DatabaseError> {
-        let parameters: [Parameter<'_>; 2] = [(&stream, Type::TEXT), (&owner, Type::UUID)];
-        self.query(|statements| &statements.release_lease, &parameters).await.map(drop)
-    }
-
-    /// Reads the first rows whose key comes after `after_key`, up to the row that reaches `max_bytes`.
-    pub(crate) async fn read(
-        &mut self,
-        stream: &str,
-        after_key: Option<&str>,
-        max_bytes: usize,
-    ) -> Result<Batch, DatabaseError> {
-        let max_bytes = i64::try_from(max_bytes).unwrap_or(i64::MAX);
-        let parameters: [Parameter<'_>; 3] =
-            [(&stream, Type::TEXT), (&after_key, Type::TEXT), (&max_bytes, Type::INT8)];
-        let rows = self.query(|statements| &statements.read, &parameters).await?;
-        let bytes: i64 = rows.last().map_or(Ok(0), |row| row.try_get("total_bytes"))?;
-        let is_full = rows.len() == READ_ROWS || bytes >= max_bytes;
-        let mut events = Vec::with_capacity(rows.len());
-        for row in rows {
-            events.push(Event { id: row.try_get(0)?, key: row.try_get(1)?, data: row.try_get(2)? });
+    pub(crate) fn new(stream: &str, shared: &SharedConnections, read_bytes: usize) -> Self {
+        Outbox {
+            stream: stream.to_owned(),
+            owner: Uuid::new_v4(),
+            database: shared.upkeep.another(),
+            shared: shared.clone(),
+            read_bytes: i64::try_from(read_bytes).unwrap_or(i64::MAX),
+            walk_rows: Cell::new(WALK_ROWS),
+            refusal_warnings: RefCell::default(),
         }
+    }
+
+    fn statements(&self) -> &Statements {
+        &self.database.statements
+    }
+
+    async fn query_with_lease(
+        &self,
+        statement: &Statement,
+        lease: &Lease,
+        more_values: &[Value<'_>],
+    ) -> Result<Vec<Row>, DatabaseError> {
+        let number = lease.number.cast_signed();
+        let values: [Value<'_>; 3] = [&self.stream, &self.owner, &number];
+        self.database.query(statement, &[&values, more_values].concat()).await
+    }
+
+    /// Moves the due rows of one table, except for those that the outbox refuses.
+    async fn move_due_rows(&self, statement: &Statement) -> Result<bool, DatabaseError> {
+        let mut has_moved = false;
+        let mut refused = 0;
+        loop {
+            let chunk = shrinking_chunk(async |limit| {
+                let rows = self.shared.upkeep.query(statement, &[&self.stream, &refused, &limit]).await?;
+                let count: i64 = first_value(&rows)?.unwrap_or(0);
+                Ok((count, limit))
+            });
+            match chunk.await {
+                Ok((count, limit)) if count < limit => return Ok(has_moved || count > 0),
+                Ok(_) => has_moved = true,
+                Err(error) if error.is_caused_by_row() && refused < MAX_REFUSED_ROWS => {
+                    if self.refusal_warnings.borrow_mut().allows() {
+                        tracing::warn!(stream = self.stream, %error, "a due row cannot enter the outbox yet");
+                    }
+                    refused += 1;
+                }
+                Err(error) => return Err(error),
+            }
+        }
+    }
+}
+
+impl Tables for Outbox {
+    async fn has_rows(&self) -> Result<bool, DatabaseError> {
+        Ok(!self.database.query(&self.statements().look, &[&self.stream]).await?.is_empty())
+    }
+
+    async fn take_lease(&self, floor: u64) -> Result<Option<Lease>, DatabaseError> {
+        let values: [Value<'_>; 3] = [&self.stream, &self.owner, &floor.cast_signed()];
+        let rows = self.database.query(&self.statements().take_lease, &values).await?;
+        rows.first().map(lease).transpose()
+    }
+
+    async fn renew_lease(&self, lease: &Lease) -> Result<(), DatabaseError> {
+        let values: [Value<'_>; 3] = [&self.stream, &self.owner, &lease.number.cast_signed()];
+        self.shared.renewals.query(&self.statements().renew_lease, &values).await.map(drop)
+    }
+
+    async fn release_lease(&self) -> Result<(), DatabaseError> {
+        self.database.query(&self.statements().release_lease, &[&self.stream, &self.owner]).await.map(drop)
+    }
+
+    async fn look_at_lease(&self) -> Result<Option<(Lease, SystemTime)>, DatabaseError> {
+        let rows = self.shared.upkeep.query(&self.statements().look_at_lease, &[&self.stream]).await?;
+        let Some(row) = rows.first() else { return Ok(None) };
+        Ok(Some((lease(row)?, row.try_get("current_timestamp")?)))
+    }
+
+    async fn read(&self, lease: &Lease, read: Read<'_>) -> Result<Batch, DatabaseError> {
+        let (rows, row_limit) = match read {
+            Read::Walk { after_key } => {
+                let row_limit = self.walk_rows.get();
+                let values: [Value<'_>; 3] = [&self.read_bytes, &row_limit, &after_key];
+                (self.query_with_lease(&self.statements().read_walk, lease, &values).await?, row_limit)
+            }
+            Read::Newest => {
+                let statement = &self.statements().read_newest;
+                (self.query_with_lease(statement, lease, &[&self.read_bytes]).await?, CHUNK_ROWS)
+            }
+        };
+        let Some(last_row) = rows.last() else { return Ok(Batch { events: Vec::new(), is_full: false }) };
+        if let Some(id) = last_row.try_get("id_above_sequence")? {
+            return Err(DatabaseError::SequenceBehind { id });
+        }
+        let bytes: i64 = last_row.try_get("total_bytes")?;
+        let row_count = rows.len() as i64;
+        let is_full = row_count == row_limit || bytes >= self.read_bytes;
+        if is_full && read != Read::Newest {
+            self.walk_rows.set((2 * row_count).clamp(CHUNK_ROWS, WALK_ROWS));
+        }
+        let events = rows.into_iter().map(|row| event(&row)).collect::<Result<_, _>>()?;
         Ok(Batch { events, is_full })
     }
 
-    /// Deletes by `event_id`, because after a reset of the sequence, `id` could name an unpublished row.
-    ///
-    /// # Errors
-    /// Also fails if a row is still there.
-    pub(crate) async fn delete(&mut self, event_ids: &[Uuid]) -> Result<(), DatabaseError> {
-        let parameters: [Parameter<'_>; 1] = [(&event_ids, Type::UUID_ARRAY)];
-        let rows = self.query(|statements| &statements.delete, &parameters).await?;
-        let deleted: Option<i64> = first_value(&rows)?;
-        if deleted == i64::try_from(event_ids.len()).ok() {
+    async fn record(&self, lease: &Lease, rows: &[SentRow]) -> Result<(), DatabaseError> {
+        let marks = to_json(&lease.marks)?;
+        let places: Vec<&str> = rows.iter().map(|sent| sent.row.place.as_str()).collect();
+        let ids: Vec<i64> = rows.iter().map(|sent| sent.row.id).collect();
+        let event_ids: Vec<Uuid> = rows.iter().map(|sent| sent.row.event_id).collect();
+        let shards: Vec<i32> = rows.iter().map(|sent| sent.shard.cast_signed()).collect();
+        let values: [Value<'_>; 5] = [&marks, &places, &ids, &event_ids, &shards];
+
+        // An `UPDATE` or a `VACUUM FULL` since the read has given a row another place.
+        let mut unmoved = rows.len() as i64;
+        for statement in [&self.statements().record_by_place, &self.statements().record_by_id] {
+            let result = self.query_with_lease(statement, lease, &values).await?;
+            let Some(moved) = first_value::<i64>(&result)? else { return Ok(()) };
+            unmoved -= moved;
+            if unmoved == 0 {
+                return Ok(());
+            }
+        }
+        // Either the others are gone, as after a lost reply, or something keeps them without an error.
+        let values: [Value<'_>; 3] = [&self.stream, &ids, &event_ids];
+        if self.database.query(&self.statements().find_kept, &values).await?.is_empty() {
             return Ok(());
         }
-        // Either another relay has deleted the others, or something keeps them without an error.
-        if self.query(|statements| &statements.find_kept, &parameters).await?.is_empty() {
-            return Ok(());
-        }
-        self.connection = None;
+        self.database.close().await;
         Err(DatabaseError::RowsKept)
     }
 
-    /// Returns the oldest row of any stream.
-    pub(crate) async fn oldest_row(&mut self) -> Result<Option<OldestRow>, DatabaseError> {
-        let rows = self.query(|statements| &statements.oldest_row, &[]).await?;
-        let Some(row) = rows.first() else { return Ok(None) };
-        Ok(Some(OldestRow { stream: row.try_get(0)?, age_seconds: row.try_get(1)? }))
+    async fn restore(
+        &self,
+        lease: &Lease,
+        markers: &Marks,
+        first_mark: u64,
+    ) -> Result<Restored, DatabaseError> {
+        let markers = to_json(markers)?;
+        let first_mark = first_mark.cast_signed();
+        let attempt = async |limit: i64, inserts: bool| {
+            // A deferred row loses its place in its key's order, so it gets more time first.
+            let lock_timeout = if limit == 1 { "1s" } else { "25ms" };
+            let values: [Value<'_>; 5] = [&markers, &first_mark, &limit, &lock_timeout, &inserts];
+            self.query_with_lease(&self.statements().restore, lease, &values).await
+        };
+        let rows = match shrinking_chunk(async |limit| attempt(limit, true).await).await {
+            // An open transaction has inserted the same `event_id`.
+            Err(error) if error.is_lock_timeout() => attempt(1, false).await?,
+            result => result?,
+        };
+        let Some(row) = rows.first() else { return Ok(Restored::Fenced) };
+        let count: i64 = row.try_get(0)?;
+        let last_mark: Option<i64> = row.try_get(1)?;
+        Ok(last_mark.map_or(Restored::NoneLeft, |last_mark| Restored::Rows {
+            count: count.cast_unsigned(),
+            last_mark: last_mark.cast_unsigned(),
+        }))
     }
 
-    async fn query(
-        &mut self,
-        statement: fn(&Statements) -> &String,
-        parameters: &[Parameter<'_>],
-    ) -> Result<Vec<Row>, DatabaseError> {
-        let result = async {
-            let connection = match self.connection.take() {
-                Some(connection) if !connection.is_closed() => connection,
-                _ => self.open().await?,
-            };
-            let rows = connection.query(statement(&self.statements), parameters).await?;
-            self.connection = Some(connection);
-            Ok(rows)
-        }
-        .await;
-        metrics::counter!("rsc_relay_database_errors_total").increment(u64::from(result.is_err()));
-        result
-    }
-
-    async fn open(&self) -> Result<Connection, DatabaseError> {
-        let connection = Connection::open(&self.database).await?;
-        check_writable(&connection).await?;
-        self.statements.check(&connection).await?;
-        for table in &self.statements.tables {
-            check_row_security(&connection, table).await?;
-        }
-        Ok(connection)
-    }
-}
-
-struct Statements {
-    tables: [String; 2],
-    look: String,
-    take_lease: String,
-    release_lease: String,
-    read: String,
-    delete: String,
-    find_kept: String,
-    oldest_row: String,
-}
-
-impl Statements {
-    fn new(schema: Option<&str>) -> Self {
-        let prefix = schema.map(|name| format!("\"{}\".", name.replace('"', "\"\""))).unwrap_or_default();
-        let outbox = format!("{prefix}outbox");
-        let lease = format!("{prefix}outbox_lease");
-        let expiry = "current_timestamp + interval '5 seconds'";
-        // The planner assumes that an array of unknown length is short.
-        let has_event_id = "event_id = ANY((SELECT $1)::uuid[])";
-        Statements {
-            look: format!("SELECT FROM {outbox} WHERE stream = $1 ORDER BY event_key, id LIMIT 1"),
-            // `ON CONFLICT DO UPDATE` would lock the row, which is a write, even if another relay has the lease.
-            take_lease: format!(
-                "WITH renewed AS (
-                     UPDATE {lease} SET owner = $2, expires_at = {expiry}
-                     WHERE stream = $1 AND (owner = $2 OR expires_at <= current_timestamp)
-                     RETURNING 1
-                 ), created AS (
-                     INSERT INTO {lease} (stream, owner, expires_at)
-                     SELECT $1, $2, {expiry} WHERE NOT EXISTS (SELECT FROM {lease} WHERE stream = $1)
-                     ON CONFLICT DO NOTHING
-                     RETURNING 1
-                 )
-                 SELECT FROM renewed UNION ALL SELECT FROM created"
-            ),
-            // The column may round up, as Prisma's `timestamp(3)` does.
-            release_lease: format!(
-                "UPDATE {lease} SET expires_at = current_timestamp - interval '1 second'
-                 WHERE stream = $1 AND owner = $2"
-            ),
-            // With an unknown limit, the planner prefers the plan that returns its first rows soonest. The
-            // second limit keeps the estimated cost below that at which PostgreSQL compiles a statement.
-            // `octet_length` does not load a large value.
-            read: format!(
-                "SELECT event_id, event_key, data, total_bytes FROM (
-                     SELECT *, sum(bytes) OVER (ORDER BY event_key, id ROWS UNBOUNDED PRECEDING) AS total_bytes
-                     FROM (
-                         SELECT id, event_id, event_key, data,
-                             octet_length(event_key) + coalesce(octet_length(data), 0) AS bytes
-                         FROM {outbox} WHERE stream = $1 AND ($2 IS NULL OR event_key > $2)
-                         ORDER BY event_key, id LIMIT (SELECT {READ_ROWS})
-                     ) AS first_rows
-                     ORDER BY event_key, id LIMIT {READ_ROWS}
-                 ) AS measured
-                 WHERE total_bytes - bytes < $3 ORDER BY event_key, id"
-            ),
-            delete: format!(
-                "WITH deleted AS (DELETE FROM {outbox} WHERE {has_event_id} RETURNING 1)
-                 SELECT count(*) FROM deleted"
-            ),
-            find_kept: format!("SELECT FROM {outbox} WHERE {has_event_id}"),
-            oldest_row: format!(
-                "SELECT stream, (extract(epoch FROM current_timestamp) - extract(epoch FROM created_at))::float8
-                 FROM {outbox} ORDER BY created_at LIMIT 1"
-            ),
-            tables: [outbox, lease],
+    async fn prune(&self, time: SystemTime) -> Result<bool, DatabaseError> {
+        match self.shared.upkeep.query(&self.statements().prune, &[&self.stream, &time]).await {
+            Err(error) if error.is_lock_timeout() => Ok(false),
+            result => Ok(first_value(&result?)? == Some(CHUNK_ROWS)),
         }
     }
 
-    /// Has the server check the tables, columns and privileges of the statements, without running them.
-    async fn check(&self, connection: &Connection) -> Result<(), DatabaseError> {
-        let text: Parameter<'_> = (&"", Type::TEXT);
-        let no_ids: &[Uuid] = &[];
-        let statements: [(&str, &[Parameter<'_>]); 4] = [
-            (&self.read, &[text.clone(), text.clone(), (&0_i64, Type::INT8)]),
-            (&self.delete, &[(&no_ids, Type::UUID_ARRAY)]),
-            (&self.take_lease, &[text.clone(), (&Uuid::nil(), Type::UUID)]),
-            (&self.oldest_row, &[]),
-        ];
-        for (statement, parameters) in statements {
-            connection.query(&format!("EXPLAIN {statement}"), parameters).await?;
+    async fn move_due(&self) -> Result<bool, DatabaseError> {
+        let has_moved_deferred = self.move_due_rows(&self.statements().move_deferred).await?;
+        let has_moved_scheduled = self.move_due_rows(&self.statements().move_scheduled).await?;
+        Ok(has_moved_deferred || has_moved_scheduled)
+    }
+}
+
+/// Repeats a statement that one of its rows has failed with fewer rows, down to the first one alone.
+async fn shrinking_chunk<T>(
+    attempt: impl AsyncFn(i64) -> Result<T, DatabaseError>,
+) -> Result<T, DatabaseError> {
+    let mut limit = CHUNK_ROWS;
+    loop {
+        match attempt(limit).await {
+            Err(error) if error.is_caused_by_row() && limit > 1 => limit /= 10,
+            result => return result,
         }
-        Ok(())
     }
 }
 
-/// Fails on a standby, whose reads would return rows that have been deleted.
-async fn check_writable(connection: &Connection) -> Result<(), DatabaseError> {
-    let statement = "SELECT pg_is_in_recovery() WHERE current_setting('transaction_read_only') = 'on'";
-    match first_value(&connection.query(statement, &[]).await?)? {
-        None => Ok(()),
-        Some(true) => Err(DatabaseError::Standby),
-        Some(false) => Err(DatabaseError::ReadOnly),
-    }
+fn lease(row: &Row) -> Result<Lease, DatabaseError> {
+    let outbox_id: Uuid = row.try_get("outbox_id")?;
+    let number: i64 = row.try_get("number")?;
+    let marks = serde_json::from_str(row.try_get("marks")?).map_err(DatabaseError::Marks)?;
+    Ok(Lease { outbox_id: outbox_id.as_u128(), number: number.cast_unsigned(), marks })
 }
 
-/// Fails if policies apply, because they hide rows from reads and deletes without an error.
-async fn check_row_security(connection: &Connection, table: &str) -> Result<(), DatabaseError> {
-    let statement = "SELECT quote_ident(current_user) WHERE row_security_active($1)";
-    match first_value(&connection.query(statement, &[(&table, Type::TEXT)]).await?)? {
-        None => Ok(()),
-        Some(role) => Err(DatabaseError::RowSecurity { table: table.to_owned(), role }),
-    }
+fn to_json(marks: &Marks) -> Result<String, DatabaseError> {
+    serde_json::to_string(marks).map_err(DatabaseError::Marks)
 }
 
-fn first_value<'a, T: FromSql<'a>>(rows: &'a [Row]) -> Result<Option<T>, DatabaseError> {
-    Ok(rows.first().map(|row| row.try_get(0)).transpose()?)
+fn event(row: &Row) -> Result<Event, DatabaseError> {
+    Ok(Event {
+        row: RowId { place: row.try_get(0)?, id: row.try_get(1)?, event_id: row.try_get(2)? },
+        key: row.try_get(3)?,
+        data: row.try_get(4)?,
+        headers: row.try_get(5)?,
+    })
 }

@@ -61,9 +61,11 @@ const CLIENT: &[Metric] = define! {
 /// Emitted by `rsc relay`; only documented here.
 const RELAY: &[Metric] = define! {
     Gauge rsc_relay_oldest_row_age_seconds()
-        "Age of the oldest row in the outbox, whatever its stream. 0 without rows, and NaN while the \
-         table cannot be read.";
+        "How long the oldest row has waited in the outbox, or since it is due, whatever its stream. 0 \
+         without such rows, and NaN while the tables cannot be read.";
     Counter rsc_relay_database_errors_total() "Failed statements and connection attempts.";
+    Counter rsc_relay_resent_events_total(stream)
+        "Events that Redis has lost, and that the relay has put back into the outbox to send them again.";
 };
 
 const HEADER: &str = "\
