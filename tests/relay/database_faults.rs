@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use rsc_testkit::Proxy;
+use rsc_testkit::{Proxy, wait_until};
 
 use crate::fixture::{DATABASE_WARNING, Fixture, Relay, StatementCounter};
 use crate::postgres::url_at;
@@ -66,8 +66,49 @@ async fn delete_that_fails_or_does_nothing_is_retried_before_the_next_read() {
     }
 }
 
+#[tokio::test]
+async fn serialization_failure_is_repeated_at_once_and_quietly() {
+    let fixture = Fixture::start().await;
+    fixture
+        .postgres
+        .execute("ALTER DATABASE postgres SET default_transaction_isolation = serializable")
+        .await;
+    fixture.insert(&["a"], 1..=1).await;
+    let application = fixture.postgres.connect().await;
+    application.batch_execute("BEGIN; UPDATE outbox SET created_at = now()").await.unwrap();
+    let relay = fixture.relay().await;
+    let waiting = "SELECT count(*) FROM pg_locks WHERE NOT granted";
+    wait_until("the relay waits for the row", async || fixture.postgres.number(waiting).await > 0).await;
+
+    application.batch_execute("COMMIT").await.unwrap();
+    fixture.wait_for_rows(0).await;
+
+    assert!(std::fs::read_to_string(fixture.postgres.path("log")).unwrap().contains("could not serialize"));
+    assert!(!relay.log().contains("WARN"));
+    assert_eq!(fixture.published("a"), [1]);
+}
+
 mod long {
     use super::*;
+
+    /// A read is slow if it must step over the dead rows that a long transaction keeps.
+    #[tokio::test]
+    async fn two_relays_go_on_when_every_read_exceeds_the_lease_and_the_first_time_limit() {
+        let fixture = Fixture::start().await;
+        let slow_reads = "CREATE FUNCTION public.convert_to(text, name) RETURNS bytea LANGUAGE sql AS $$
+                SELECT pg_sleep(16) WHERE $1 = '1'; SELECT pg_catalog.convert_to($1, $2)
+            $$;
+            ALTER DATABASE postgres SET search_path = public, pg_catalog";
+        fixture.postgres.execute(slow_reads).await;
+        let relays = [fixture.relay().await, fixture.relay().await];
+
+        fixture.insert(&["a"], 1..=2).await;
+        let has_timed_out = async || relays.iter().any(|relay| relay.log().contains("no answer within 15 s"));
+        wait_until("a read is cancelled", has_timed_out).await;
+        fixture.wait_for_rows(0).await;
+
+        assert_eq!(fixture.published("a"), [1, 2]);
+    }
 
     #[tokio::test]
     async fn statement_that_waits_for_a_lock_is_cancelled() {
@@ -80,6 +121,6 @@ mod long {
 
         let abandoned = "SELECT count(*) FROM pg_stat_activity WHERE query LIKE 'SELECT FROM outbox%'";
         let has_ended = async || fixture.postgres.number(abandoned).await == 0;
-        rsc_testkit::wait_until("the relay's statement has ended", has_ended).await;
+        wait_until("the relay's statement has ended", has_ended).await;
     }
 }

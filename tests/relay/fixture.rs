@@ -31,7 +31,10 @@ pub(crate) struct Fixture {
 
 impl Fixture {
     pub(crate) async fn start() -> Self {
-        let redis = RedisServer::start_durable();
+        Self::start_with(RedisServer::start_durable()).await
+    }
+
+    pub(crate) async fn start_with(redis: RedisServer) -> Self {
         let daemon = Daemon::redis(&redis).long_lease().start();
         let stream = Stream::create(&daemon.api(), "orders", SHARDS, &["billing"]).await;
         Fixture { postgres: start_database().await, stream, daemon, redis }
@@ -187,8 +190,9 @@ impl Hook for CountingHook {
 }
 
 impl StatementCounter {
-    pub(crate) const READS: &str = "SELECT event_id, event_key, data";
-    pub(crate) const DELETES: &str = "DELETE FROM";
+    pub(crate) const READS: &str = "AS total_bytes";
+    pub(crate) const LOOKS: &str = "SELECT FROM outbox WHERE";
+    pub(crate) const DELETES: &str = "DELETE FROM outbox AS";
     pub(crate) const LEASES: &str = "INSERT INTO outbox_lease";
 
     pub(crate) fn start(postgres: &Postgres, text: &'static str) -> Self {

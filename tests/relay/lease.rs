@@ -16,10 +16,13 @@ const NEXT_TRANSACTION: &str = "SELECT txid_snapshot_xmax(txid_current_snapshot(
 async fn idle_relays_write_nothing() {
     let fixture = Fixture::start().await;
     Stream::create(&fixture.daemon.api(), "mail", 1, &["sending"]).await;
-    let looks = StatementCounter::start(&fixture.postgres, "LIMIT 1");
+    let looks = StatementCounter::start(&fixture.postgres, StatementCounter::LOOKS);
     let cli = fixture.cli().env("RSC_DATABASE_URL", &looks.url());
     let _relays =
         [Relay::start(&cli, &["orders", "mail"]).await, Relay::start(&cli, &["orders", "mail"]).await];
+    let not_due = "INSERT INTO outbox_scheduled (event_id, stream, event_key, data, due_at)
+        VALUES (gen_random_uuid(), 'orders', 'a', '2', 'infinity')";
+    fixture.postgres.execute(not_due).await;
     fixture.insert(&["a"], 1..=1).await;
     fixture.wait_for_rows(0).await;
     looks.wait_for(looks.count() + 20).await;
@@ -66,6 +69,48 @@ async fn signal_finishes_the_batch_and_gives_up_the_lease() {
     assert_eq!(relay.exit_code().await, Some(0));
     assert_eq!((fixture.published("a"), fixture.rows().await), (vec![1, 2, 3], 0));
     assert_eq!(fixture.postgres.number(VALID_LEASES).await, 0);
+}
+
+#[tokio::test]
+async fn lease_is_renewed_while_a_publish_waits() {
+    let fixture = Fixture::start().await;
+    let redis = Proxy::start(fixture.redis.port());
+    let cli = fixture.cli().env("RSC_REDIS_URL", &redis.redis_url());
+    let _waiting = Relay::start(&cli, &["orders", "--publish-timeout", "60s"]).await;
+    let mut reply = redis.lose_replies_to("event_id");
+    fixture.insert(&["a"], 1..=2).await;
+    reply.reached().await;
+    let _standby = fixture.relay().await;
+
+    let now = "SELECT ceil(extract(epoch FROM current_timestamp))::bigint";
+    let first_expiry = fixture.postgres.number(now).await + 5;
+    wait_until("the lease would have expired", async || {
+        fixture.postgres.number(now).await > first_expiry + 1
+    })
+    .await;
+
+    assert_eq!((fixture.published("a"), fixture.rows().await), (vec![1, 2], 2));
+}
+
+#[tokio::test]
+async fn row_that_is_updated_during_its_publish_is_published_once() {
+    let fixture = Fixture::start().await;
+    let redis = Proxy::start(fixture.redis.port());
+    let _relay = Relay::start(&fixture.cli().env("RSC_REDIS_URL", &redis.redis_url()), &["orders"]).await;
+    let mut publish = redis.delay_next("event_id");
+    fixture.insert(&["a"], 1..=2).await;
+    publish.reached().await;
+
+    // The row 3 takes the place that the row 2 had at the read.
+    fixture.postgres.execute("UPDATE outbox SET event_key = 'b' WHERE data = '2'").await;
+    fixture.postgres.execute("UPDATE outbox SET event_key = 'a' WHERE data = '2'").await;
+    fixture.postgres.execute("VACUUM (INDEX_CLEANUP ON) outbox").await;
+    fixture.insert(&["a"], 3..=3).await;
+    assert_eq!(fixture.postgres.number("SELECT data::bigint FROM outbox WHERE ctid = '(0,2)'").await, 3);
+    publish.release();
+    fixture.wait_for_rows(0).await;
+
+    assert_eq!(fixture.published("a"), [1, 2, 3]);
 }
 
 #[tokio::test]

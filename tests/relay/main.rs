@@ -5,8 +5,11 @@
 mod connections;
 mod database_faults;
 mod fixture;
+mod headers;
 mod lease;
+mod lost_writes;
 mod postgres;
 mod publishing;
 mod redis_faults;
+mod scheduled;
 mod setup;

@@ -7,14 +7,15 @@ use parking_lot::Mutex;
 use rsc_client::consumer::{Consumer, Message};
 use rsc_protocol::envelope;
 use rsc_testkit::{Stream, wait_until};
+use rustix::process::Signal;
 use tokio::sync::Semaphore;
 
-use crate::fixture::{Fixture, PUBLISH_WARNING, Relay, SHARDS, insert};
+use crate::fixture::{Fixture, PUBLISH_WARNING, Relay, SHARDS, insert, schema};
 
 const AGE: &str = "rsc_relay_oldest_row_age_seconds";
 
 /// Starts a consumer that passes the key and number of each message to `record`.
-async fn consume<F: Future<Output = ()> + Send + 'static>(
+pub(crate) async fn consume<F: Future<Output = ()> + Send + 'static>(
     fixture: &Fixture,
     record: impl Fn(String, u64) -> F + Send + Sync + 'static,
 ) -> Consumer {
@@ -41,7 +42,7 @@ async fn once_publishes_the_rows_of_its_streams_as_they_are_and_in_order() {
            (gen_random_uuid(), 'mail', 'a', '1'), (gen_random_uuid(), 'other', 'a', '1')"#
     );
     fixture.postgres.execute(&statement).await;
-    fixture.insert(&["a", "b"], 1..=2_100).await;
+    fixture.insert(&["a", "b"], 1..=5_100).await;
 
     fixture.cli().run(&["relay", "orders", "mail", "orders", "--once"]).await.expect_success();
 
@@ -49,7 +50,7 @@ async fn once_publishes_the_rows_of_its_streams_as_they_are_and_in_order() {
     assert_eq!(message["data"], r#"{"text":  "é"}"#);
     assert_eq!(message[envelope::KEY], "주문 '7'");
     for key in ["a", "b"] {
-        assert_eq!(fixture.published(key), Vec::from_iter(1..=2_100));
+        assert_eq!(fixture.published(key), Vec::from_iter(1..=5_100));
     }
     assert_eq!(fixture.redis.query::<u64>(&["XLEN", "mail:0"]), 1);
     assert_eq!(fixture.rows().await, 1);
@@ -94,6 +95,47 @@ async fn row_that_cannot_be_published_holds_back_only_its_key() {
     fixture.postgres.execute("UPDATE outbox SET data = coalesce(trim(data), '2')").await;
     fixture.wait_for_rows(0).await;
     assert_eq!((fixture.published("large"), fixture.published("unset")), (vec![1, 2, 3], vec![1, 2, 3]));
+}
+
+#[tokio::test]
+async fn row_of_a_sql_ascii_database_that_is_not_utf8_holds_back_only_its_key() {
+    let fixture = Fixture::start().await;
+    fixture.postgres.execute("CREATE DATABASE legacy ENCODING 'SQL_ASCII' TEMPLATE template0").await;
+    let url = format!("{}?dbname=legacy", fixture.postgres.url());
+    let (database, connection) = tokio_postgres::connect(&url, tokio_postgres::NoTls).await.unwrap();
+    tokio::spawn(connection);
+    // The invalid key fills a whole read, so the walk must go on after it.
+    let damage = r"UPDATE outbox SET event_key = E'a\xff' WHERE event_key = 'a';
+        UPDATE outbox SET data = E'\xe9' WHERE event_key = 'b' AND data = '2';
+        UPDATE outbox SET event_id = '00000000-0000-0000-0000-000000000001' WHERE id = 7";
+    let rows = insert(&["b", "é"], 1..=3) + &insert(&["a"], 1..=5_000);
+    database.batch_execute(&format!("{} {rows} {damage}", schema().await)).await.unwrap();
+
+    let output = fixture.once_at(&url).await;
+
+    let reason = "event_id=00000000-0000-0000-0000-000000000001 error=the row's event_key is not UTF-8";
+    assert!(output.code == 1 && output.stderr.contains(reason), "{output:?}");
+    assert_eq!((fixture.published("b"), fixture.published("é")), (vec![1], vec![1, 2, 3]));
+}
+
+#[tokio::test]
+async fn rows_wait_while_the_sequence_is_behind_and_the_runbook_keeps_their_order() {
+    let fixture = Fixture::start().await;
+    fixture.postgres.execute("ALTER TABLE outbox ALTER id RESTART WITH 1000").await;
+    fixture.insert(&["a"], 1..=2).await;
+    fixture.postgres.execute("ALTER TABLE outbox ALTER id RESTART").await;
+    fixture.insert(&["a"], 3..=4).await;
+
+    let relay = fixture.relay().await;
+    relay.wait_for_log("the sequence of outbox.id is below the waiting row 1000").await;
+    assert_eq!(fixture.message_count(), 0);
+
+    let runbook = include_str!("../../docs/runbooks/outbox-late.md");
+    let section = runbook.split_once("## The sequence is behind").unwrap().1;
+    fixture.postgres.execute(section.split("```").nth(1).unwrap().strip_prefix("sql").unwrap()).await;
+    fixture.insert(&["a"], 5..=5).await;
+    fixture.wait_for_rows(0).await;
+    assert_eq!(fixture.published("a"), [1, 2, 3, 4, 5]);
 }
 
 #[tokio::test]
@@ -175,6 +217,48 @@ mod paired {
     }
 
     #[tokio::test]
+    async fn live_rows_pass_a_bulk_write() {
+        let fixture = Fixture::start().await;
+        // The walk visits the live key last, and a smaller bulk write of another stream is newer.
+        let rows = format!(
+            "INSERT INTO outbox (event_id, stream, event_key, data)
+             SELECT gen_random_uuid(), 'orders', 'import:' || number, '0' FROM generate_series(1, 20000) AS number;
+             {} {}",
+            insert(&["live"], 1..=30),
+            insert(&["a"], 1..=2_000).replace("'orders'", "'other'")
+        );
+        fixture.postgres.execute(&rows).await;
+
+        fixture.once().await.expect_success();
+
+        let earlier = "SELECT count(*) FROM outbox_sent
+            WHERE sent_at < (SELECT max(sent_at) FROM outbox_sent WHERE event_key = 'live')";
+        assert_eq!(fixture.postgres.number(earlier).await, 5_000);
+        assert_eq!(fixture.published("live"), Vec::from_iter(1..=30));
+    }
+
+    #[tokio::test]
+    async fn rows_that_wait_or_are_not_due_are_not_scanned() {
+        let fixture = Fixture::start().await;
+        let rows = insert(&["a"], 1..=20_000).replace("'orders'", "'other'");
+        let not_due = "INSERT INTO outbox_scheduled (event_id, stream, event_key, data, due_at)
+            SELECT event_id, 'orders', event_key, data, 'infinity' FROM outbox";
+        fixture.postgres.execute(&format!("ANALYZE; {rows} {not_due}")).await;
+
+        let mut relay = fixture.relay().await;
+        wait_until("the age is exported", async || relay.status.metric(AGE).await > 0.0).await;
+        relay.signal(Signal::TERM);
+        relay.exit_code().await;
+
+        let sessions = "SELECT count(*) FROM pg_stat_activity WHERE client_addr IS NOT NULL";
+        wait_until("the statistics arrive", async || fixture.postgres.number(sessions).await == 0).await;
+        let fetched = "SELECT sum(seq_tup_read + idx_tup_fetch)::bigint FROM pg_stat_user_tables";
+        let fetched = fixture.postgres.number(fetched).await;
+        // The test itself has read the outbox once.
+        assert!((20_001..25_000).contains(&fetched), "{fetched} rows were fetched");
+    }
+
+    #[tokio::test]
     async fn backlog_costs_the_same_whatever_the_statistics_say() {
         const ROWS: i64 = 20_000;
         let small = insert(&["a"], 1..=300);
@@ -196,7 +280,7 @@ mod paired {
                     .await
             };
             wait_until("the statistics arrive", async || statistic("n_tup_del").await >= ROWS).await;
-            // Each row is fetched once to read it, and once to delete it.
+            // Each row is fetched once to read it. Some are also among the newest, and are searched.
             let fetched = statistic("seq_tup_read + idx_tup_fetch").await;
             assert!(fetched < 3 * ROWS, "{fetched} rows were fetched after {analysis}");
         }

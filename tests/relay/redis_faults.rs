@@ -80,15 +80,17 @@ mod paired {
         let healthy = keys_in_shard("b", 1, SHARDS).next().unwrap();
         fill_shard(&fixture, &keys_in_shard("flood", 0, SHARDS).next().unwrap()).await;
         fixture.insert(&as_strs(&refused), 1..=100).await;
+        // Each read of 2 MiB then has 1,000 rows.
+        fixture.postgres.execute("UPDATE outbox SET data = rpad(data, 2000)").await;
         let relay = fixture.relay().await;
         relay.wait_for_log(PUBLISH_WARNING).await;
 
         let inserted = Instant::now();
-        fixture.insert(&[&healthy], 1..=250).await;
+        fixture.insert(&[&healthy], 1..=2_500).await;
         fixture.wait_for_rows(10_000).await;
         // A pause after each of the ten refused reads would take longer.
         assert!(inserted.elapsed() < Duration::from_secs(8), "{:?}", inserted.elapsed());
-        assert_eq!(fixture.published(&healthy), Vec::from_iter(1..=250));
+        assert_eq!(fixture.published(&healthy), Vec::from_iter(1..=2_500));
 
         fixture.redis.exec(&["CONFIG", "SET", "maxmemory", "1gb"]);
         fixture.wait_for_rows(0).await;
@@ -118,11 +120,11 @@ mod paired {
         cluster.kill(dead_node);
 
         // The rows for the dead node fill a whole read.
-        postgres.execute(&insert(&[&stuck], 1..=1_500)).await;
+        postgres.execute(&insert(&[&stuck], 1..=5_500)).await;
         for number in 1..=3 {
             let inserted = Instant::now();
             postgres.execute(&insert(&[&healthy], number..=number)).await;
-            let is_relayed = async || postgres.number("SELECT count(*) FROM outbox").await == 1_500;
+            let is_relayed = async || postgres.number("SELECT count(*) FROM outbox").await == 5_500;
             wait_until("the healthy key's row is relayed", is_relayed).await;
             assert!(inserted.elapsed() < Duration::from_secs(8), "{:?}", inserted.elapsed());
         }

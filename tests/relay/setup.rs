@@ -1,9 +1,16 @@
 //! A wrong setup fails at the start, and names the cure.
 
 use rsc_testkit::{Cli, CommandOutput, free_port};
+use tokio_postgres::error::SqlState;
 
 use crate::fixture::{Fixture, insert, schema};
 use crate::postgres::url_at;
+
+const PRIVILEGES: &str =
+    "GRANT SELECT, INSERT, UPDATE, DELETE ON outbox, outbox_lease, outbox_scheduled, outbox_sent";
+const GRANTS: &str =
+    "GRANT SELECT, INSERT, UPDATE, DELETE ON outbox, outbox_lease, outbox_scheduled, outbox_sent
+    TO relay; GRANT SELECT ON outbox_id_seq TO relay";
 
 #[track_caller]
 fn expect_refusal(output: &CommandOutput, cure: &str) {
@@ -30,9 +37,7 @@ async fn database_is_never_taken_from_database_url_and_its_password_is_never_pri
 async fn wrong_setup_fails_at_the_start_and_changes_nothing() {
     let mut fixture = Fixture::start().await;
     fixture.insert(&["a"], 1..=1).await;
-    let grants =
-        "GRANT SELECT, DELETE ON outbox TO relay; GRANT SELECT, INSERT, UPDATE ON outbox_lease TO relay";
-    fixture.postgres.execute(&format!("CREATE ROLE relay LOGIN; {grants}")).await;
+    fixture.postgres.execute(&format!("CREATE ROLE relay LOGIN; {GRANTS}")).await;
     let url = format!("{}?user=relay", fixture.postgres.url());
 
     for (mistake, cure, repair) in [
@@ -52,8 +57,12 @@ async fn wrong_setup_fails_at_the_start_and_changes_nothing() {
             "columns and types",
             "ALTER TABLE outbox ALTER event_id TYPE uuid USING event_id::uuid",
         ),
-        ("REVOKE DELETE ON outbox FROM relay", "GRANT SELECT, DELETE ON outbox", grants),
-        ("REVOKE INSERT ON outbox_lease FROM relay", "INSERT, UPDATE ON outbox_lease", grants),
+        ("REVOKE DELETE ON outbox FROM relay", PRIVILEGES, GRANTS),
+        ("REVOKE INSERT ON outbox_lease FROM relay", PRIVILEGES, GRANTS),
+        ("REVOKE INSERT ON outbox FROM relay", PRIVILEGES, GRANTS),
+        ("REVOKE DELETE ON outbox_sent FROM relay", PRIVILEGES, GRANTS),
+        ("REVOKE UPDATE ON outbox_scheduled FROM relay", PRIVILEGES, GRANTS),
+        ("REVOKE SELECT ON outbox_id_seq FROM relay", "GRANT SELECT ON outbox_id_seq", GRANTS),
         (
             "ALTER TABLE outbox ENABLE ROW LEVEL SECURITY",
             "ALTER ROLE relay BYPASSRLS",
@@ -82,13 +91,44 @@ async fn wrong_setup_fails_at_the_start_and_changes_nothing() {
 }
 
 #[tokio::test]
+async fn schema_upgrades_the_tables_of_0_11_unless_they_are_locked() {
+    let fixture = Fixture::start().await;
+    let old_tables = include_str!("schema-0.11.sql");
+    let old_lease = "INSERT INTO outbox_lease VALUES ('orders', gen_random_uuid(), current_timestamp)";
+    fixture
+        .postgres
+        .execute(&format!("DROP SCHEMA public CASCADE; CREATE SCHEMA public; {old_tables} {old_lease}"))
+        .await;
+    fixture.insert(&["a"], 1..=1).await;
+    let refused = fixture.once().await;
+    expect_refusal(&refused, "--print-schema");
+    expect_refusal(&refused, PRIVILEGES);
+
+    let (application, migration) = (fixture.postgres.connect().await, fixture.postgres.connect().await);
+    application.batch_execute(&format!("BEGIN; {}", insert(&["a"], 2..=2))).await.unwrap();
+    let error = migration.batch_execute(&schema().await).await.unwrap_err();
+    assert_eq!(error.code(), Some(&SqlState::LOCK_NOT_AVAILABLE));
+    application.batch_execute("COMMIT").await.unwrap();
+    for _ in 0..2 {
+        migration.batch_execute(&schema().await).await.unwrap();
+    }
+
+    fixture.once().await.expect_success();
+    assert_eq!(fixture.published("a"), [1, 2]);
+    assert_eq!(
+        fixture.postgres.number("SELECT count(*) FROM pg_indexes WHERE tablename = 'outbox'").await,
+        3
+    );
+}
+
+#[tokio::test]
 async fn schema_of_a_prisma_url_selects_the_tables() {
     let fixture = Fixture::start().await;
-    let in_schema = r#"CREATE SCHEMA "My ""shop"""; SET search_path = "My ""shop""";"#;
+    let in_schema = r#"CREATE SCHEMA "My ""shop""$1"; SET search_path = "My ""shop""$1";"#;
     fixture.postgres.execute(&format!("{in_schema} {} {}", schema().await, insert(&["a"], 1..=1))).await;
     fixture.insert(&["a"], 2..=2).await;
 
-    let url = format!("{}?schema=My%20%22shop%22&connection_limit=5", fixture.postgres.url());
+    let url = format!("{}?schema=My%20%22shop%22$1&connection_limit=5", fixture.postgres.url());
     fixture.once_at(&url).await.expect_success();
 
     assert_eq!((fixture.published("a"), fixture.rows().await), (vec![1], 1));

@@ -92,9 +92,13 @@ copy_keys() {
   printf 'alice\tbefore the copy\n' >&3
   eventually '^yes$' has_published 1
   stop "$coordinator"
+  # Without this key, a relay would send removed entries again.
+  outbox_marker='orders:receipt:outbox:{orders:0}:0123456789abcdef0123456789abcdef'
+  redis-cli -u "$OLD" --no-auth-warning SET "$outbox_marker" 7
 
   block redis-move 4 >copied
   ! grep -vx OK copied || fail "a key was not copied"
+  expect '^7$' new GET "$outbox_marker"
   printf 'alice\tafter the copy\n' >&3
   eventually '^yes$' has_published 2
 
