@@ -347,6 +347,8 @@ impl<'a, T: Tables, S: Shards> Publisher<'a, T, S> {
             }
         }
         outcome.has_published = !rows.is_empty();
+        // This is the order of the outbox's pages and of the index of the sent rows.
+        rows.sort_unstable_by_key(|sent| sent.row.id);
         Ok((outcome, rows, marking.marks().clone()))
     }
 
