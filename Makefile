@@ -116,7 +116,7 @@ fuzz: ## Fuzz metadata and HTTP requests with libFuzzer (FUZZ inputs per test)
 bench: redis ## Measure message throughput and heartbeat cost (BENCH_SECONDS, BENCH_PROFILE, BASELINE=COMMIT)
 	scripts/bench
 
-bench-relay: ## Measure rsc relay beside the Python relay of 0.10; needs the Git history (BENCH_PROFILE)
+bench-relay: ## Measure rsc relay beside that of 0.11.0; needs the Git history (BENCH_PROFILE)
 	scripts/install-tools all
 	scripts/bench-relay
 

@@ -1,33 +1,28 @@
 """Measures how fast a relay drains an outbox. Run it with scripts/bench-relay.
 
-The modules `local_postgres` and `relay`, and the package `rsc`, are those of 0.10.
+The module `local_postgres` is that of the Python example.
 """
 
 import os
+import socket
 import statistics
 import subprocess
 import sys
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
 import psycopg
 from local_postgres import Postgres
 
-from rsc.testing import Deployment
-
 ROWS = int(os.environ.get("ROWS", "100000"))
 KEYS = 5_000
 ROUNDS = 3
-MAX_DRAIN_SECONDS = 120
+MAX_DRAIN_SECONDS = 600
 
-PYTHON_RELAY = """
-import asyncio, relay
-async def main():
-    async with relay.running("orders"):
-        await asyncio.Event().wait()
-asyncio.run(main())
-"""
 FILL = """
     INSERT INTO outbox (event_id, stream, event_key, data)
     SELECT gen_random_uuid(), 'orders', 'customer-' || mod(number, %s), rpad(number::text, 100)
@@ -36,30 +31,72 @@ FILL = """
 ANY_ROW = "SELECT FROM outbox WHERE stream = 'orders' ORDER BY event_key DESC, id DESC LIMIT 1"
 
 
+class Drain(NamedTuple):
+    rows_per_second: float
+    peak_megabytes: float
+
+
+@contextmanager
+def running(
+    command: list[str], variables: dict[str, str] | None = None
+) -> Iterator[subprocess.Popen[bytes]]:
+    with subprocess.Popen(command, env=variables, stdout=subprocess.DEVNULL) as process:
+        try:
+            yield process
+        finally:
+            process.terminate()
+
+
+def free_port() -> int:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        return int(listener.getsockname()[1])
+
+
+@contextmanager
+def deployment(rsc: str) -> Iterator[dict[str, str]]:
+    """Starts Redis and a coordinator with the stream, and returns a client's environment."""
+    redis_port, listen = free_port(), f"127.0.0.1:{free_port()}"
+    redis_url = f"redis://127.0.0.1:{redis_port}"
+    redis = ["redis-server", "--bind", "127.0.0.1", "--port", str(redis_port), "--save", ""]
+    own = {name: value for name, value in os.environ.items() if not name.startswith("RSC_")}
+    own |= {"RSC_REDIS_URL": redis_url}
+    settings = own | {
+        "RSC_REDIS__ALLOW_DATA_LOSS": "true",
+        "RSC_TELEMETRY__LOG_FILTER": "off,rsc::audit=off",
+    }
+    with running(redis), running([rsc, "serve", "--insecure", "--listen", listen], settings):
+        variables = own | {"RSC_COORDINATOR": f"http://{listen}"}
+        create = [rsc, "create", "orders", "billing"]
+        for _ in range(50):
+            created = subprocess.run(create, env=variables, capture_output=True, check=False)
+            if created.returncode == 0:
+                break
+            time.sleep(0.2)
+        else:
+            raise RuntimeError(f"cannot create the stream: {created.stderr!r}")
+        yield variables
+
+
+def peak_megabytes(process: subprocess.Popen[bytes]) -> float:
+    status = Path(f"/proc/{process.pid}/status").read_text()
+    return int(status.partition("VmHWM:")[2].split()[0]) / 1000
+
+
 @dataclass
 class Benchmark:
     rsc: str
     database_url: str
 
-    def drain(self, relay: list[str], rows: int, is_analyzed_empty: bool = False) -> float:
-        """Returns the rows per second, without the time that the relay takes to start."""
+    def drain(self, relay: str, rows: int, is_analyzed_empty: bool = False) -> Drain:
+        """The rate omits the time that the relay takes to start."""
         with (
-            Deployment(rsc=Path(self.rsc)) as servers,
+            deployment(self.rsc) as variables,
             psycopg.connect(self.database_url, autocommit=True, prepare_threshold=None) as db,
         ):
-            variables = os.environ | {
-                "RSC_COORDINATOR": servers.coordinator_url,
-                "RSC_REDIS_URL": servers.redis_url,
-                "RSC_DATABASE_URL": self.database_url,
-                "DATABASE_URL": self.database_url,
-            }
-            subprocess.check_output([self.rsc, "create", "orders", "billing"], env=variables)
             self.fill(db, rows, is_analyzed_empty)
-            with subprocess.Popen(relay, env=variables) as process:
-                try:
-                    return rows / self.time_drain(db, process)
-                finally:
-                    process.terminate()
+            variables["RSC_DATABASE_URL"] = self.database_url
+            with running([relay, "relay", "orders", "--log-filter", "error"], variables) as process:
+                return Drain(rows / self.time_drain(db, process), peak_megabytes(process))
 
     def fill(self, db: psycopg.Connection, rows: int, is_analyzed_empty: bool) -> None:
         schema = subprocess.check_output([self.rsc, "relay", "--print-schema"])
@@ -90,34 +127,28 @@ class Benchmark:
         return wait_until(ANY_ROW, has_row=False) - started
 
 
-def main(rsc: str) -> None:
-    rust = [rsc, "relay", "orders", "--log-filter", "warn"]
-    python = [sys.executable, "-c", PYTHON_RELAY]
+def main(rsc: str, old_rsc: str) -> None:
     with Postgres() as postgres:
         benchmark = Benchmark(rsc, postgres.dsn)
         rounds = [
-            (benchmark.drain(python, ROWS), benchmark.drain(rust, ROWS)) for _ in range(ROUNDS)
+            (benchmark.drain(old_rsc, ROWS), benchmark.drain(rsc, ROWS)) for _ in range(ROUNDS)
         ]
-        python_rate, rust_rate = (statistics.median(rates) for rates in zip(*rounds, strict=True))
+        old, new = (statistics.median_low(drains) for drains in zip(*rounds, strict=True))
 
-        print("| Relay | Rows | Analyzed | Rows per second | Of the Python relay's |")
-        print("| --- | ---: | --- | ---: | ---: |")
+        print("| Relay | Rows | Analyzed | Rows per second | Of 0.11.0's | Peak memory |")
+        print("| --- | ---: | --- | ---: | ---: | ---: |")
 
-        def report(name: str, rows: int, analyzed: str, rate: float) -> None:
-            ratio = rate / python_rate
-            print(f"| {name} | {rows:,} | {analyzed} | {rate:,.0f} | {ratio:.0%} |", flush=True)
+        def report(name: str, rows: int, analyzed: str, drain: Drain) -> None:
+            rate, megabytes = drain
+            ratio = rate / old.rows_per_second
+            figures = f"{rate:,.0f} | {ratio:.0%} | {megabytes:.0f} MB"
+            print(f"| {name} | {rows:,} | {analyzed} | {figures} |", flush=True)
 
-        report("Python, 0.10", ROWS, "full", python_rate)
-        report("`rsc relay`", ROWS, "full", rust_rate)
-        report("Python, 0.10", ROWS, "empty", benchmark.drain(python, ROWS, is_analyzed_empty=True))
-        report("`rsc relay`", ROWS, "empty", benchmark.drain(rust, ROWS, is_analyzed_empty=True))
-        report(
-            "`rsc relay`",
-            10 * ROWS,
-            "empty",
-            benchmark.drain(rust, 10 * ROWS, is_analyzed_empty=True),
-        )
+        report("0.11.0", ROWS, "full", old)
+        report("This one", ROWS, "full", new)
+        for rows in (ROWS, 10 * ROWS):
+            report("This one", rows, "empty", benchmark.drain(rsc, rows, is_analyzed_empty=True))
 
 
 if __name__ == "__main__":
-    main(os.path.abspath(sys.argv[1]))
+    main(os.path.abspath(sys.argv[1]), os.path.abspath(sys.argv[2]))
