@@ -222,7 +222,8 @@ mod paired {
         // The walk visits the live key last, and a smaller bulk write of another stream is newer.
         let rows = format!(
             "INSERT INTO outbox (event_id, stream, event_key, data)
-             SELECT gen_random_uuid(), 'orders', 'import:' || number, '0' FROM generate_series(1, 20000) AS number;
+             SELECT gen_random_uuid(), 'orders', 'import:' || number, '0'
+             FROM generate_series(1, 20000) AS number;
              {} {}",
             insert(&["live"], 1..=30),
             insert(&["a"], 1..=2_000).replace("'orders'", "'other'")

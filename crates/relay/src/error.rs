@@ -26,7 +26,8 @@ pub(crate) enum DatabaseError {
     )]
     RowSecurity { table: String, role: String },
     #[error(
-        "outbox.id has no sequence; give the tables the columns and types that `rsc relay --print-schema` shows"
+        "outbox.id has no sequence; give the tables the columns and types that \
+         `rsc relay --print-schema` shows"
     )]
     NoSequence,
     #[error(
@@ -99,13 +100,13 @@ impl DatabaseError {
 }
 
 fn hint(code: &SqlState) -> Option<String> {
-    const PRIVILEGES: &str = "the relay's role needs CONNECT on the database, USAGE on the schema, GRANT SELECT, \
-         INSERT, UPDATE, DELETE ON outbox, outbox_lease, outbox_scheduled, outbox_sent, and GRANT SELECT ON \
-         outbox_id_seq";
+    const PRIVILEGES: &str = "the relay's role needs CONNECT on the database, USAGE on the schema, \
+         GRANT SELECT, INSERT, UPDATE, DELETE ON outbox, outbox_lease, outbox_scheduled, outbox_sent, and \
+         GRANT SELECT ON outbox_id_seq";
     match *code {
         SqlState::UNDEFINED_TABLE | SqlState::INVALID_SCHEMA_NAME => Some(format!(
-            "create or upgrade the tables with the SQL from `rsc relay --print-schema`, or add schema=NAME to \
-             the URL if they are in another schema; {PRIVILEGES}"
+            "create or upgrade the tables with the SQL from `rsc relay --print-schema`, or add \
+             schema=NAME to the URL if they are in another schema; {PRIVILEGES}"
         )),
         SqlState::INSUFFICIENT_PRIVILEGE => Some(PRIVILEGES.to_owned()),
         SqlState::UNDEFINED_COLUMN | SqlState::UNDEFINED_FUNCTION | SqlState::DATATYPE_MISMATCH => {

@@ -93,7 +93,8 @@ impl Statements {
             // The column may round up, as Prisma's `timestamp(3)` does. The number fences a late renewal.
             release_lease: for_stream(
                 format!(
-                    "UPDATE {lease} SET expires_at = current_timestamp - interval '1 second', number = number + 1
+                    "UPDATE {lease}
+                     SET expires_at = current_timestamp - interval '1 second', number = number + 1
                      WHERE stream = $1 AND owner = $2"
                 ),
                 &[Type::UUID],
@@ -158,12 +159,14 @@ impl TableNames {
         let text = format!(
             "WITH taken AS (
                  UPDATE {lease}
-                 SET owner = $2, expires_at = {EXPIRY}, number = greatest(number + {NUMBERS_PER_READ}, {lowest_number})
+                 SET owner = $2, expires_at = {EXPIRY},
+                     number = greatest(number + {NUMBERS_PER_READ}, {lowest_number})
                  WHERE stream = $1 AND (owner = $2 OR expires_at <= current_timestamp)
                  RETURNING {LEASE_COLUMNS}
              ), created AS (
                  INSERT INTO {lease} (stream, owner, expires_at, number)
-                 SELECT $1, $2, {EXPIRY}, {lowest_number} WHERE NOT EXISTS (SELECT FROM {lease} WHERE stream = $1)
+                 SELECT $1, $2, {EXPIRY}, {lowest_number}
+                 WHERE NOT EXISTS (SELECT FROM {lease} WHERE stream = $1)
                  ON CONFLICT DO NOTHING
                  RETURNING {LEASE_COLUMNS}
              )
@@ -218,17 +221,18 @@ impl TableNames {
         let TableNames { outbox, lease, .. } = self;
         // `octet_length` does not load a large value.
         format!(
-            "SELECT place::text, id, event_id, convert_to(event_key, {ENCODING}), convert_to(data, {ENCODING}),
-                 convert_to(headers::text, {ENCODING}), total_bytes,
+            "SELECT place::text, id, event_id, convert_to(event_key, {ENCODING}),
+                 convert_to(data, {ENCODING}), convert_to(headers::text, {ENCODING}), total_bytes,
                  (
-                     SELECT id FROM {outbox} WHERE id > (SELECT last_value - (NOT is_called)::int FROM {sequence})
+                     SELECT id FROM {outbox}
+                     WHERE id > (SELECT last_value - (NOT is_called)::int FROM {sequence})
                      ORDER BY id LIMIT 1
                  ) AS id_above_sequence
              FROM (
                  SELECT *, sum(bytes) OVER (ORDER BY {order} ROWS UNBOUNDED PRECEDING) AS total_bytes
                  FROM (
-                     SELECT *, {ROW_OVERHEAD_BYTES} + octet_length(event_key) + coalesce(octet_length(data), 0)
-                         + coalesce(octet_length(headers::text), 0) AS bytes
+                     SELECT *, {ROW_OVERHEAD_BYTES} + octet_length(event_key)
+                         + coalesce(octet_length(data), 0) + coalesce(octet_length(headers::text), 0) AS bytes
                      FROM ({rows}) AS candidates
                  ) AS sized
              ) AS measured
@@ -245,12 +249,14 @@ impl TableNames {
         let text = format!(
             "WITH fence AS ({fence}), moved AS (
                  DELETE FROM {outbox} AS outbox
-                 USING unnest((SELECT $5)::tid[], (SELECT $6), (SELECT $7), (SELECT $8)) AS sent (place, id, event_id, shard)
+                 USING unnest((SELECT $5)::tid[], (SELECT $6), (SELECT $7), (SELECT $8))
+                     AS sent (place, id, event_id, shard)
                  WHERE {is_sent_row} AND EXISTS (SELECT FROM fence)
                  RETURNING outbox.*, sent.shard AS sent_shard
              ), kept AS (
                  INSERT INTO {sent} (id, {EVENT_COLUMNS}, created_at, shard, mark)
-                 SELECT id, {EVENT_COLUMNS}, created_at, sent_shard, ((SELECT $4::jsonb) ->> sent_shard::text)::bigint
+                 SELECT id, {EVENT_COLUMNS}, created_at, sent_shard,
+                     ((SELECT $4::jsonb) ->> sent_shard::text)::bigint
                  FROM moved
                  RETURNING 1
              )
@@ -312,7 +318,8 @@ impl TableNames {
         let rows = format!(
             "SELECT place FROM (
                  SELECT ctid AS place FROM {source} AS source
-                 WHERE {is_due} AND {turn} AND (SELECT 1 FROM {outbox} WHERE event_id = source.event_id) IS NULL
+                 WHERE {is_due} AND {turn}
+                     AND (SELECT 1 FROM {outbox} WHERE event_id = source.event_id) IS NULL
                  ORDER BY {order} OFFSET $2 LIMIT (SELECT $3) FOR UPDATE SKIP LOCKED
              ) AS locked LIMIT {CHUNK_ROWS}"
         );
@@ -377,7 +384,8 @@ fn first_rows(rows: &str, order: &str, limit: &str, max_limit: i64) -> String {
 /// in a partitioned table.
 fn delete_chunk(table: &str, chunk: &str, condition: &str) -> String {
     format!(
-        "DELETE FROM {table} WHERE ctid = ANY(ARRAY(SELECT place FROM ({chunk}) AS chunk)) AND ({condition}) IS TRUE"
+        "DELETE FROM {table} WHERE ctid = ANY(ARRAY(SELECT place FROM ({chunk}) AS chunk))
+             AND ({condition}) IS TRUE"
     )
 }
 

@@ -110,7 +110,8 @@ impl<T: Tables, S: Shards> StreamRelay<T, S> {
                 Ok(finding) => self.suspects_loss.set(finding == Finding::Loss),
                 Err(error) => {
                     if warnings.allows() {
-                        tracing::warn!(stream = self.stream, %error, "failed to check for lost events; keeping them");
+                        let stream = &self.stream;
+                        tracing::warn!(stream, %error, "failed to check for lost events; pruning nothing");
                     }
                 }
             }
@@ -125,7 +126,7 @@ impl<T: Tables, S: Shards> StreamRelay<T, S> {
             if let Err(error) = &result
                 && warnings.allows()
             {
-                tracing::warn!(stream = self.stream, %error, "failed to move due rows into the outbox; retrying");
+                tracing::warn!(stream = self.stream, %error, "failed to move due rows; retrying");
             }
             sleep(if result.is_ok() { DUE_INTERVAL } else { RETRY_INTERVAL }).await;
         }
