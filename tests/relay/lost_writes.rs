@@ -94,7 +94,7 @@ impl Servers {
     }
 }
 
-/// What happens to the relays when Redis fails.
+/// The state of the relays when Redis fails.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Relays {
     /// Both run, and get no new row until they have noticed the loss by themselves.

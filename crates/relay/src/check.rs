@@ -66,7 +66,7 @@ async fn marker_below(
     Ok((marker < mark).then_some(marker))
 }
 
-/// What a check has found.
+/// The result of a check.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Finding {
     NoLoss,

@@ -18,7 +18,7 @@ const NEWEST_SEARCHED: i64 = 10_000;
 const NEWEST_ROWS: i64 = 500;
 /// How many older rows of each of those keys are read too, because they must be published first.
 const OLDER_ROWS_PER_KEY: i64 = 10;
-/// What a row counts against the bytes of a read beyond its texts, so that tiny rows are limited too.
+/// A read counts each row as this much larger than its texts, so that tiny rows are limited too.
 const ROW_OVERHEAD_BYTES: i64 = 100;
 
 const EXPIRY: &str = "current_timestamp + interval '5 seconds'";

@@ -1,4 +1,4 @@
-//! What the rules in `check` and `stream` need of PostgreSQL and Redis.
+//! The operations on PostgreSQL and Redis that the rules in `check` and `stream` use.
 //!
 //! The rules do no I/O of their own, so the simulation can run them on a model with generated faults.
 
@@ -53,7 +53,7 @@ pub(crate) trait Tables {
 
     async fn release_lease(&self) -> Result<(), DatabaseError>;
 
-    /// Returns the lease, whoever has it, and the database's time. A new stream has none.
+    /// Returns the lease of any owner, and the database's time. A new stream has none.
     async fn look_at_lease(&self) -> Result<Option<(Lease, SystemTime)>, DatabaseError>;
 
     /// Returns no rows if the lease is fenced.

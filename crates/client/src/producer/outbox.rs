@@ -1,4 +1,4 @@
-//! What `rsc relay` needs beyond an application's producer (protocol: "Outbox markers").
+//! The methods that only `rsc relay` uses (protocol: "Outbox markers").
 
 use std::sync::Arc;
 

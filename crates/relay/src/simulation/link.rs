@@ -20,7 +20,7 @@ use crate::pass::Read;
 use crate::storage::{Batch, Failure, Lease, Restored, SentRow, Shards, Tables};
 
 const LEASE: Duration = Duration::from_secs(5);
-pub(super) const LONGEST_DELAY: Duration = Duration::from_secs(8);
+pub(super) const MAX_DELAY: Duration = Duration::from_secs(8);
 /// The limits are small, so that a read has several scripts, and a restore several chunks.
 const READ_ROWS: usize = 12;
 const SCRIPT_ROWS: usize = 3;
@@ -48,7 +48,7 @@ impl Link {
         let delay = {
             let mut world = self.world.borrow_mut();
             let is_slow = world.has_faults && world.below(150) == 0;
-            world.random.up_to(if is_slow { LONGEST_DELAY } else { Duration::from_millis(60) })
+            world.random.up_to(if is_slow { MAX_DELAY } else { Duration::from_millis(60) })
         };
         sleep_until(self.frozen_until.get().max(Instant::now() + delay)).await;
     }
@@ -59,7 +59,7 @@ impl Link {
         let (fate, delay) = {
             let mut world = self.world.borrow_mut();
             let fate = world.has_faults.then(|| world.below(100));
-            (fate, world.random.up_to(LONGEST_DELAY))
+            (fate, world.random.up_to(MAX_DELAY))
         };
         match fate {
             Some(0) => None,
@@ -80,10 +80,10 @@ impl Link {
     }
 
     async fn query<T>(&self, statement: impl FnOnce(&mut World) -> T + 'static) -> Result<T, DatabaseError> {
-        self.call(statement).await.ok_or(DatabaseError::TimedOut(LONGEST_DELAY))
+        self.call(statement).await.ok_or(DatabaseError::TimedOut(MAX_DELAY))
     }
 
-    /// Runs a statement that is told whether the lease is still this one.
+    /// Runs a statement, and passes it whether the lease is still this one.
     async fn query_with_lease<T>(
         &self,
         lease: &Lease,

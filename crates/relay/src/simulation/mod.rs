@@ -67,7 +67,7 @@ fn simulate(seed: u64, mutant: Option<Mutant>) -> Result<u64, String> {
         }
 
         // A frozen relay and a late statement may still write once.
-        sleep(link::LONGEST_DELAY * 2).await;
+        sleep(link::MAX_DELAY * 2).await;
         let writes = world.borrow().writes;
         sleep(Duration::from_secs(3)).await;
         let world = world.borrow();
