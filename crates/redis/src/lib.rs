@@ -20,6 +20,7 @@ mod values;
 
 pub use client::{CommandProbe, RedisClient};
 pub use config::address::{Address, Endpoint, NodeMappings};
+pub use config::login::read_password;
 pub use config::settings::{ConnectionSettings, RedisMode};
 pub use config::tls::{TlsSettings, Trust, client_config, crypto_provider, set_default_roots};
 pub use config::url::{RedisUrl, split_urls};

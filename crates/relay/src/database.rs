@@ -135,7 +135,6 @@ impl TimeLimit {
 }
 
 async fn check_tables(connection: &Connection, statements: &Statements) -> Result<(), DatabaseError> {
-    check_writable(connection).await?;
     for statement in statements.to_check() {
         connection.query(&statement.explain(), &[], TIMEOUT).await?;
     }
@@ -143,16 +142,6 @@ async fn check_tables(connection: &Connection, statements: &Statements) -> Resul
         check_row_security(connection, table).await?;
     }
     Ok(())
-}
-
-/// Fails on a standby, whose reads would return rows that have been deleted.
-async fn check_writable(connection: &Connection) -> Result<(), DatabaseError> {
-    let statement = "SELECT pg_is_in_recovery() WHERE current_setting('transaction_read_only') = 'on'";
-    match first_value(&connection.query(statement, &[], TIMEOUT).await?)? {
-        None => Ok(()),
-        Some(true) => Err(DatabaseError::Standby),
-        Some(false) => Err(DatabaseError::ReadOnly),
-    }
 }
 
 /// Fails if policies apply, because they hide rows from reads and deletes without an error.

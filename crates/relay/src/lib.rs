@@ -3,7 +3,7 @@
 //! `docs/internals/relay.md` describes the steps. The relay is an ordinary producer, and the coordinator
 //! knows nothing of it.
 //!
-//! Each module imports only from those before it: `error`, `warnings`, `verifier`, `tls`, `url`,
+//! Each module imports only from those before it: `error`, `warnings`, `verifier`, `tls`, `login`, `url`,
 //! `connection`, `event`, `pass`, `storage`, `check`, `stream`, `shards`, `statements`, `database`,
 //! `outbox`, `age`.
 
@@ -13,6 +13,7 @@ mod connection;
 mod database;
 mod error;
 mod event;
+mod login;
 mod outbox;
 mod pass;
 mod shards;
@@ -161,7 +162,8 @@ async fn serve(arguments: &RelayArguments) -> anyhow::Result<ExitCode> {
     if mode == Mode::Service {
         tokio::spawn(age::watch(age_connection));
     }
-    readiness.set_check(|| None);
+    let logins = database.logins.clone();
+    readiness.set_check(move || logins.lasting_refusal());
     tracing::info!(?streams, %database, "relay started");
     run_relays(relays, mode, &mut signals, &readiness).await.map(|()| ExitCode::SUCCESS)
 }

@@ -6,40 +6,55 @@
 use std::collections::BTreeMap;
 use std::error::Error as _;
 use std::fmt;
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use percent_encoding::percent_decode_str;
+use rustls::SupportedProtocolVersion;
+use rustls::version::{TLS12, TLS13};
 use thiserror::Error;
 use tokio_postgres::Config;
-use tokio_postgres::config::{Host, SslMode, TargetSessionAttrs};
+use tokio_postgres::config::{Host, SslMode};
 
+use crate::login::Logins;
 use crate::tls::{ClientCertificate, Roots, TlsSettings, Verification};
 
 const DEFAULT_PORT: u16 = 5432;
-/// The time for each address, so that a dead one leaves time for the next.
-const DEFAULT_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time for each address, so that a dead one leaves time for the next. With the limit of a statement,
+/// it stays below the 30 s in which a relay must have left a frozen server.
+const DEFAULT_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The parameters that tokio-postgres interprets.
+/// The parameters that tokio-postgres interprets, and that all servers share.
 const DRIVER_PARAMETERS: &[&str] = &[
     "application_name",
     "channel_binding",
     "connect_timeout",
     "dbname",
-    "host",
-    "hostaddr",
-    "load_balance_hosts",
     "options",
     "password",
-    "port",
     "sslnegotiation",
-    "target_session_attrs",
     "user",
 ];
 
+/// The parameters that list the servers. tokio-postgres parses them too.
+const SERVER_PARAMETERS: &[&str] = &["host", "hostaddr", "port"];
+
 /// The parameters that this module interprets.
-const OWN_PARAMETERS: &[&str] =
-    &["gssencmode", "schema", "ssl", "sslaccept", "sslcert", "sslkey", "sslmode", "sslrootcert"];
+const OWN_PARAMETERS: &[&str] = &[
+    "gssencmode",
+    "password_file",
+    "schema",
+    "ssl",
+    "ssl_max_protocol_version",
+    "ssl_min_protocol_version",
+    "sslaccept",
+    "sslcert",
+    "sslkey",
+    "sslmode",
+    "sslrootcert",
+    "target_session_attrs",
+];
 
 /// The parameters that tune a pool, a driver or a timeout that the relay does not have.
 const IGNORED_PARAMETERS: &[&str] = &[
@@ -50,6 +65,7 @@ const IGNORED_PARAMETERS: &[&str] = &[
     "keepalives_count",
     "keepalives_idle",
     "keepalives_interval",
+    "load_balance_hosts",
     "sslcompression",
     "sslsni",
     "tcp_user_timeout",
@@ -79,6 +95,12 @@ pub(crate) enum UrlError {
     Encoding,
     #[error("it has no host")]
     NoHost,
+    #[error("host, hostaddr and port list different numbers of servers")]
+    ServerCount,
+    #[error("it has both a password and password_file; remove one")]
+    TwoPasswords,
+    #[error("passfile is not supported; set password_file to a file that holds only the password")]
+    Passfile,
     #[error("the parameter {0} is not supported")]
     UnknownParameter(String),
     #[error("a parameter after the password is not supported; write & in a password as %26")]
@@ -94,10 +116,26 @@ pub(crate) enum UrlError {
 /// Where the outbox is, and how to connect. It is displayed without the user and the password.
 #[derive(Clone)]
 pub(crate) struct DatabaseUrl {
+    pub(crate) servers: Vec<Server>,
+    /// The settings that all servers share.
     pub(crate) config: Config,
+    /// The limit for each address of a server, including the login.
+    pub(crate) connect_timeout: Duration,
+    /// Each connection reads this file, so a new password needs no restart.
+    pub(crate) password_file: Option<PathBuf>,
+    pub(crate) logins: Logins,
     pub(crate) tls: TlsSettings,
     /// The schema of the tables. Without one, the role's search path applies.
     pub(crate) schema: Option<String>,
+}
+
+/// One of the URL's hosts.
+#[derive(Clone)]
+pub(crate) struct Server {
+    pub(crate) host: Host,
+    /// The address from `hostaddr`, which leaves the host's name only for TLS.
+    pub(crate) address: Option<IpAddr>,
+    pub(crate) port: u16,
 }
 
 impl DatabaseUrl {
@@ -108,33 +146,52 @@ impl DatabaseUrl {
 
     fn parse_with(url: &str, default_root_file: Option<PathBuf>) -> Result<Self, UrlError> {
         let parameters = Parameters::from_url(url.trim())?;
-        let mut config = parameters.driver_config()?;
+        parameters.check_target()?;
+        let servers = parameters.servers()?;
+        let mut config = parameters.driver_config(DRIVER_PARAMETERS)?;
+        if config.get_application_name().is_none() {
+            config.application_name("rsc-relay");
+        }
         // As in libpq, a Unix socket needs no TLS, whatever the mode.
-        let is_local = config.get_hosts().iter().all(|host| matches!(host, Host::Unix(_)));
+        let is_local = servers.iter().all(|server| matches!(server.host, Host::Unix(_)));
         let (ssl_mode, verification) = if is_local {
             (SslMode::Disable, Verification::Nothing)
         } else {
             parameters.server_verification(default_root_file)?
         };
         config.ssl_mode(ssl_mode);
-        let tls = TlsSettings { verification, client_certificate: parameters.client_certificate()? };
-        Ok(DatabaseUrl { config, tls, schema: parameters.get("schema").map(str::to_owned) })
+        let tls = TlsSettings {
+            verification,
+            client_certificate: parameters.client_certificate()?,
+            versions: parameters.tls_versions()?,
+        };
+        Ok(DatabaseUrl {
+            servers,
+            connect_timeout: config.get_connect_timeout().copied().unwrap_or(DEFAULT_CONNECT_TIMEOUT),
+            config,
+            password_file: parameters.password_file()?,
+            logins: Logins::default(),
+            tls,
+            schema: parameters.get("schema").map(str::to_owned),
+        })
     }
 }
 
 impl fmt::Display for DatabaseUrl {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let ports = self.config.get_ports();
-        let mut addresses = Vec::new();
-        for (index, host) in self.config.get_hosts().iter().enumerate() {
-            let port = ports.get(index).or(ports.first()).unwrap_or(&DEFAULT_PORT);
-            addresses.push(match host {
-                Host::Tcp(name) if name.contains(':') => format!("[{name}]:{port}"),
-                Host::Tcp(name) => format!("{name}:{port}"),
-                Host::Unix(directory) => format!("{}:{port}", directory.display()),
-            });
+        let servers: Vec<String> = self.servers.iter().map(Server::to_string).collect();
+        write!(formatter, "{}/{}", servers.join(","), self.config.get_dbname().unwrap_or_default())
+    }
+}
+
+impl fmt::Display for Server {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let port = self.port;
+        match &self.host {
+            Host::Tcp(name) if name.contains(':') => write!(formatter, "[{name}]:{port}"),
+            Host::Tcp(name) => write!(formatter, "{name}:{port}"),
+            Host::Unix(directory) => write!(formatter, "{}:{port}", directory.display()),
         }
-        write!(formatter, "{}/{}", addresses.join(","), self.config.get_dbname().unwrap_or_default())
     }
 }
 
@@ -151,7 +208,11 @@ impl Parameters {
         let (location, query) = rest.split_once('?').unwrap_or((rest, ""));
         let (authority, database) = location.split_once('/').unwrap_or((location, ""));
         // An unescaped / or ? in a password would make its parts a host and a database, which are printed.
-        if database.contains('@') || query.contains('@') {
+        // The value of a known parameter may have an @, as in Azure's `user=relay@server`.
+        let has_stray_at = |(name, value): (&str, &str)| {
+            name.contains('@') || (value.contains('@') && !is_interpreted(name))
+        };
+        if database.contains('@') || pairs(query).any(has_stray_at) {
             return Err(UrlError::MisplacedAt);
         }
         let (credentials, addresses) = authority.rsplit_once('@').unwrap_or(("", authority));
@@ -171,10 +232,11 @@ impl Parameters {
     /// Refuses unknown names, because a misspelled `sslmode` would otherwise turn off verification.
     fn add_query(&mut self, query: &str) -> Result<(), UrlError> {
         let mut follows_password = false;
-        for pair in query.split('&').filter(|pair| !pair.is_empty()) {
-            let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            if DRIVER_PARAMETERS.contains(&name) || OWN_PARAMETERS.contains(&name) {
+        for (name, value) in pairs(query) {
+            if is_interpreted(name) {
                 self.set(name, value)?;
+            } else if name == "passfile" {
+                return Err(UrlError::Passfile);
             } else if !IGNORED_PARAMETERS.contains(&name) {
                 return Err(if follows_password {
                     UrlError::UnknownParameterAfterPassword
@@ -199,31 +261,86 @@ impl Parameters {
         self.0.get(name).map(String::as_str)
     }
 
-    fn driver_config(&self) -> Result<Config, UrlError> {
+    /// Has tokio-postgres parse the parameters with these names.
+    fn driver_config(&self, names: &[&str]) -> Result<Config, UrlError> {
         let mut settings = String::new();
-        for (name, value) in self.0.iter().filter(|(name, _)| DRIVER_PARAMETERS.contains(&name.as_str())) {
+        for (name, value) in self.0.iter().filter(|(name, _)| names.contains(&name.as_str())) {
             let escaped = value.replace('\\', r"\\").replace('\'', r"\'");
             settings.push_str(&format!("{name}='{escaped}' "));
         }
         // The driver's errors name only the parameter.
-        let mut config: Config = settings.parse().map_err(|error: tokio_postgres::Error| {
+        settings.parse().map_err(|error: tokio_postgres::Error| {
             UrlError::Driver(error.source().map_or_else(|| error.to_string(), ToString::to_string))
-        })?;
-        if config.get_hosts().is_empty() {
-            for address in self.get("hostaddr").ok_or(UrlError::NoHost)?.split(',') {
-                config.host(address);
+        })
+    }
+
+    fn servers(&self) -> Result<Vec<Server>, UrlError> {
+        let lists = self.driver_config(SERVER_PARAMETERS)?;
+        let addresses = lists.get_hostaddrs();
+        let ports = lists.get_ports();
+        let mut hosts = lists.get_hosts().to_vec();
+        if hosts.is_empty() {
+            hosts.extend(addresses.iter().map(|address| Host::Tcp(address.to_string())));
+        }
+        if hosts.is_empty() {
+            return Err(UrlError::NoHost);
+        }
+        let addresses_fit = addresses.is_empty() || addresses.len() == hosts.len();
+        // A single port is that of all hosts.
+        let ports_fit = ports.len() <= 1 || ports.len() == hosts.len();
+        if !addresses_fit || !ports_fit {
+            return Err(UrlError::ServerCount);
+        }
+        let servers = hosts.into_iter().enumerate().map(|(index, host)| Server {
+            host,
+            address: addresses.get(index).copied(),
+            port: ports.get(index).or(ports.first()).copied().unwrap_or(DEFAULT_PORT),
+        });
+        Ok(servers.collect())
+    }
+
+    /// The relay always looks for a server that accepts writes, so it refuses only a wish for another.
+    fn check_target(&self) -> Result<(), UrlError> {
+        match self.get("target_session_attrs") {
+            None | Some("any" | "primary" | "read-write") => Ok(()),
+            Some(_) => {
+                Err(UrlError::Value { name: "target_session_attrs", expected: "any, primary or read-write" })
             }
         }
-        if config.get_hosts().len() > 1 {
-            config.target_session_attrs(TargetSessionAttrs::ReadWrite);
+    }
+
+    fn password_file(&self) -> Result<Option<PathBuf>, UrlError> {
+        match (self.get("password_file"), self.get("password")) {
+            (Some(_), Some(_)) => Err(UrlError::TwoPasswords),
+            (path, _) => Ok(path.map(PathBuf::from)),
         }
-        if config.get_connect_timeout().is_none() {
-            config.connect_timeout(DEFAULT_CONNECT_TIMEOUT);
+    }
+
+    /// Returns the versions between the two limits. rustls has none before TLS 1.2.
+    fn tls_versions(&self) -> Result<Vec<&'static SupportedProtocolVersion>, UrlError> {
+        let oldest = self.tls_minor_version("ssl_min_protocol_version")?.unwrap_or(2);
+        let newest = self.tls_minor_version("ssl_max_protocol_version")?.unwrap_or(3);
+        match (oldest, newest) {
+            (..=2, 2) => Ok(vec![&TLS12]),
+            (..=2, 3) => Ok(vec![&TLS13, &TLS12]),
+            (3, 3) => Ok(vec![&TLS13]),
+            _ => Err(UrlError::Value {
+                name: "ssl_max_protocol_version",
+                expected: "at least TLSv1.2, and at least ssl_min_protocol_version",
+            }),
         }
-        if config.get_application_name().is_none() {
-            config.application_name("rsc-relay");
+    }
+
+    /// Returns the `x` of TLS 1.x.
+    fn tls_minor_version(&self, name: &'static str) -> Result<Option<u8>, UrlError> {
+        match self.get(name).map(str::to_ascii_lowercase).as_deref() {
+            None => Ok(None),
+            Some("tlsv1") => Ok(Some(0)),
+            Some("tlsv1.1") => Ok(Some(1)),
+            Some("tlsv1.2") => Ok(Some(2)),
+            Some("tlsv1.3") => Ok(Some(3)),
+            Some(_) => Err(UrlError::Value { name, expected: "TLSv1, TLSv1.1, TLSv1.2 or TLSv1.3" }),
         }
-        Ok(config)
     }
 
     /// Returns the `sslmode`, or the one that other parameters stand for.
@@ -284,6 +401,15 @@ impl Parameters {
     }
 }
 
+/// Returns the names and the encoded values of a query.
+fn pairs(query: &str) -> impl Iterator<Item = (&str, &str)> {
+    query.split('&').filter(|pair| !pair.is_empty()).map(|pair| pair.split_once('=').unwrap_or((pair, "")))
+}
+
+fn is_interpreted(name: &str) -> bool {
+    [DRIVER_PARAMETERS, SERVER_PARAMETERS, OWN_PARAMETERS].iter().any(|names| names.contains(&name))
+}
+
 /// Splits `host:port` or `[address]:port`. The port may be empty.
 fn split_address(address: &str) -> (&str, &str) {
     match address.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
@@ -308,6 +434,8 @@ mod tests {
             ("postgresql://app:secret@db/shop?sslmode=require&channel_binding=require", "db:5432/shop"),
             ("postgresql://app:secret@db/shop?sslmode=require&supa=base-pooler.x", "db:5432/shop"),
             ("postgresql://app:secret@db/shop?options=endpoint%3Dep-1\n", "db:5432/shop"),
+            ("postgresql://app:secret@a,b:1/shop?target_session_attrs=primary", "a:5432,b:1/shop"),
+            ("postgresql://app:secret@/shop?host=a,b&port=1", "a:1,b:1/shop"),
             ("postgresql://app:secret@[::1]:1,b/shop", "[::1]:1,b:5432/shop"),
             ("postgresql://app:secret@localhost/shop?host=/cloudsql/p:r:i", "/cloudsql/p:r:i:5432/shop"),
             ("postgresql://app:secret@%2Frun%2Fpg/shop?sslmode=verify-ca", "/run/pg:5432/shop"),
@@ -324,6 +452,25 @@ mod tests {
     fn password_may_have_any_character() {
         let parsed = parse(r"postgres://app:a@b:c#d%2F%3F%20'\%@db/shop");
         assert_eq!(parsed.config.get_password(), Some(&br"a@b:c#d/? '\%"[..]));
+    }
+
+    #[test]
+    fn parameter_may_have_an_at() {
+        let parsed = parse("postgres://db/shop?user=relay@server&password=a@b");
+        assert_eq!(parsed.config.get_user(), Some("relay@server"));
+        assert_eq!(parsed.config.get_password(), Some(&b"a@b"[..]));
+    }
+
+    #[test]
+    fn tls_versions_are_those_between_the_limits() {
+        for (query, versions) in [
+            ("", vec![&TLS13, &TLS12]),
+            ("ssl_min_protocol_version=TLSv1", vec![&TLS13, &TLS12]),
+            ("ssl_min_protocol_version=tlsv1.3", vec![&TLS13]),
+            ("ssl_max_protocol_version=TLSv1.2", vec![&TLS12]),
+        ] {
+            assert_eq!(parse(&format!("postgres://db?{query}")).tls.versions, versions, "{query}");
+        }
     }
 
     #[test]
@@ -360,7 +507,16 @@ mod tests {
             ("host=db password=secret", "expected postgresql://"),
             ("postgres://app:1/secret@db/shop", "%2F"),
             ("postgres://app:x@secret?x@db/shop", "%3F"),
+            ("postgres://app:1?secret=x@db/shop", "%3F"),
+            ("postgres://app:1?secret&x@db/shop?user=app", "%3F"),
             ("postgres://app:secret", "port"),
+            ("postgres://a,b?port=1,2,3", "numbers of servers"),
+            ("postgres://a,b?hostaddr=127.0.0.1", "numbers of servers"),
+            ("postgres://app:secret@db?password_file=file", "remove one"),
+            ("postgres://db?passfile=file", "set password_file"),
+            ("postgres://db?target_session_attrs=standby", "any, primary or read-write"),
+            ("postgres://db?ssl_min_protocol_version=secret", "TLSv1.2 or TLSv1.3"),
+            ("postgres://db?ssl_max_protocol_version=TLSv1.1", "at least TLSv1.2"),
             ("postgres://app:secret@/shop", "no host"),
             ("postgres://app:secret%ff@db", "UTF-8"),
             ("postgres://db?password=x&secret", "%26"),

@@ -3,16 +3,20 @@
 //! rustls alone refuses the certificates that PostgreSQL's manual teaches to create: a self-signed one
 //! that is its own root, and one that names its host only in the common name.
 
+use std::sync::Arc;
+
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use rustls::crypto::WebPkiSupportedAlgorithms;
 use rustls::pki_types::{CertificateDer, ServerName, SubjectPublicKeyInfoDer, UnixTime};
 use rustls::server::ParsedCertificate;
-use rustls::{CertificateError, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
+use rustls::{CertificateError, DigitallySignedStruct, Error, OtherError, RootCertStore, SignatureScheme};
 use x509_cert::der::oid::db::rfc4519::COMMON_NAME;
 use x509_cert::der::{Decode, Encode};
 use x509_cert::ext::pkix::SubjectAltName;
-use x509_cert::{Certificate, TbsCertificate};
+use x509_cert::{Certificate, TbsCertificate, Version};
+
+use crate::error::Version1Certificate;
 
 /// The condition that the server's certificate must meet.
 #[derive(Debug)]
@@ -41,6 +45,9 @@ impl Verifier {
     ) -> Result<(), Error> {
         if roots.iter().any(|root| root.as_ref() == certificate.as_ref()) {
             return verify_validity(certificate, now);
+        }
+        if parse(certificate)?.version() == Version::V1 {
+            return Err(CertificateError::Other(OtherError(Arc::new(Version1Certificate))).into());
         }
         let mut store = RootCertStore::empty();
         store.add_parsable_certificates(roots.iter().cloned());
@@ -102,8 +109,7 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let key = parse(certificate)?.subject_public_key_info().to_der();
-        let key = SubjectPublicKeyInfoDer::from(key.map_err(|_| CertificateError::BadEncoding)?);
+        let key = public_key(certificate)?;
         rustls::crypto::verify_tls13_signature_with_raw_key(message, &key, signature, &self.algorithms)
     }
 
@@ -115,6 +121,14 @@ impl ServerCertVerifier for Verifier {
 fn parse(certificate: &CertificateDer<'_>) -> Result<TbsCertificate, CertificateError> {
     let parsed = Certificate::from_der(certificate).map_err(|_| CertificateError::BadEncoding)?;
     Ok(parsed.tbs_certificate().clone())
+}
+
+/// Returns the key of a certificate of any X.509 version.
+pub(crate) fn public_key(
+    certificate: &CertificateDer<'_>,
+) -> Result<SubjectPublicKeyInfoDer<'static>, CertificateError> {
+    let key = parse(certificate)?.subject_public_key_info().to_der();
+    Ok(key.map_err(|_| CertificateError::BadEncoding)?.into())
 }
 
 fn verify_validity(certificate: &CertificateDer<'_>, now: UnixTime) -> Result<(), Error> {

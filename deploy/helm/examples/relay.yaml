@@ -47,7 +47,7 @@ spec:
           livenessProbe:
             httpGet: { port: status, path: /livez }
             timeoutSeconds: 5
-          # Halts a rollout with a wrong setup. It keeps passing during a later outage.
+          # Halts a rollout with a wrong setup. Later it fails only if the database refuses the login.
           readinessProbe:
             httpGet: { port: status, path: /readyz }
             periodSeconds: 3

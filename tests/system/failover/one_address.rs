@@ -154,7 +154,7 @@ async fn poll_leaves_a_master_that_was_demoted_without_closing_its_connections()
 
     replica.exec(&["REPLICAOF", "NO", "ONE"]);
     master.exec(&["REPLICAOF", "127.0.0.1", &replica.port().to_string()]);
-    proxy.send_new_connections_to(replica.port());
+    proxy.redirect_new_connections(replica.port());
 
     wait_until("the new master is known", async || known_master() == id_of(&replica)).await;
 }

@@ -53,7 +53,10 @@ impl Login {
 }
 
 /// Returns the content of a password file without its final line break.
-pub(crate) fn read_password(path: &Path) -> Result<String, PasswordFileError> {
+///
+/// # Errors
+/// Fails if the file is unreadable, empty, not text or not a regular file.
+pub fn read_password(path: &Path) -> Result<String, PasswordFileError> {
     let failed = |error| PasswordFileError::Read { path: path.to_owned(), error: Arc::new(error) };
     // A pipe can be read only once, and opening it can block forever.
     if !fs::metadata(path).map_err(failed)?.is_file() {

@@ -66,8 +66,8 @@ impl Proxy {
         });
     }
 
-    /// Sends new connections to `port`, and leaves the open ones where they are.
-    pub fn send_new_connections_to(&self, port: u16) {
+    /// Sends new connections to `port`, and leaves the open ones, as a changed DNS record does.
+    pub fn redirect_new_connections(&self, port: u16) {
         self.shared.update(|state| state.upstream = Some(port));
     }
 
