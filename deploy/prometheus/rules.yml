@@ -532,14 +532,23 @@ groups:
 
       # The outbox of `rsc relay`. The age is NaN while a relay cannot read its database, and NaN fails
       # every comparison. The alerts of one stream do not silence this one, whose row may be of any stream.
+      # The value is 0 for a job whose relays have all vanished within the last day.
       - alert: RscOutboxLate
         expr: |
-          count by (job) (rsc_relay_oldest_row_age_seconds unless rsc_relay_oldest_row_age_seconds <= 60)
+          (
+            count by (job) (rsc_relay_oldest_row_age_seconds unless rsc_relay_oldest_row_age_seconds <= 60)
+            or (
+              0 * count by (job) (present_over_time(rsc_relay_oldest_row_age_seconds[1d]))
+              unless on (job) rsc_relay_oldest_row_age_seconds
+            )
+          )
           unless on () rsc:outage
         for: 1m
         labels:
           severity: critical
         annotations:
-          summary: Events wait in the outbox of {{ $labels.job }}, or its relay cannot read it
+          summary: >-
+            {{ if $value }}Events wait in the outbox of {{ $labels.job }}, or its relay cannot read it{{ else }}No
+            relay of {{ $labels.job }} is running{{ end }}
           description: The relay's log names the stream of the oldest row, and any error.
           runbook_url: docs/runbooks/outbox-late.md

@@ -918,8 +918,8 @@ tests:
       - *up
       - { series: 'rsc_relay_oldest_row_age_seconds{job="shop",instance="a"}', values: '0x7 0+15x112 0x120' }
       - { series: 'rsc_relay_oldest_row_age_seconds{job="shop",instance="b"}', values: '0x7 0+15x112 0x120' }
-      - { series: 'rsc_relay_oldest_row_age_seconds{job="mail",instance="c"}', values: '0x7 NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN 0x120' }
-      - { series: 'rsc_relay_oldest_row_age_seconds{job="search",instance="d"}', values: '0x7 0+15x6 0x120' }
+      - { series: 'rsc_relay_oldest_row_age_seconds{job="mail",instance="c"}', values: '0x7 NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN 0x222' }
+      - { series: 'rsc_relay_oldest_row_age_seconds{job="search",instance="d"}', values: '0x7 0+15x6 0x225' }
     alert_rule_test:
       - { alertname: RscOutboxLate, eval_time: 2m30s, exp_alerts: [] }
     promql_expr_test:
@@ -927,3 +927,29 @@ tests:
         eval_time: 45m
         exp_samples:
           - { labels: '{alertname="RscOutboxLate"}', value: 2 }
+  # Both relays of one outbox vanish. Another outbox loses one of two, and the only relay of a third is
+  # replaced within a minute.
+  - interval: 15s
+    input_series:
+      - *up
+      - { series: 'rsc_relay_oldest_row_age_seconds{job="shop",instance="a"}', values: '0x7 stale' }
+      - { series: 'rsc_relay_oldest_row_age_seconds{job="shop",instance="b"}', values: '0x7 stale' }
+      - { series: 'rsc_relay_oldest_row_age_seconds{job="mail",instance="c"}', values: '0x7 stale' }
+      - { series: 'rsc_relay_oldest_row_age_seconds{job="mail",instance="d"}', values: '0x240' }
+      - { series: 'rsc_relay_oldest_row_age_seconds{job="search",instance="e"}', values: '0x7 stale' }
+      - { series: 'rsc_relay_oldest_row_age_seconds{job="search",instance="f"}', values: '_x11 0x229' }
+    alert_rule_test:
+      - { alertname: RscOutboxLate, eval_time: 2m30s, exp_alerts: [] }
+      - alertname: RscOutboxLate
+        eval_time: 45m
+        exp_alerts:
+          - exp_labels: { job: shop, severity: critical }
+            exp_annotations:
+              summary: No relay of shop is running
+              description: The relay's log names the stream of the oldest row, and any error.
+              runbook_url: docs/runbooks/outbox-late.md
+    promql_expr_test:
+      - expr: *fired
+        eval_time: 45m
+        exp_samples:
+          - { labels: '{alertname="RscOutboxLate"}', value: 1 }
