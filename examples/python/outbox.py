@@ -2,7 +2,9 @@
 
 import uuid
 
+from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 from psycopg import AsyncConnection
+from psycopg.types.json import Jsonb
 
 import rsc
 
@@ -11,9 +13,15 @@ async def add(db: AsyncConnection, stream: str, key: str, event: object) -> None
     """Write or lock the key's own row first, so that its events stay in order."""
     # An event that cannot be encoded fails this transaction, and never reaches the relay.
     data = rsc.Message(key, event).text("data")
+    # The handler continues the current trace, if there is one.
+    headers: dict[str, str] = {}
+    TraceContextTextMapPropagator().inject(headers)
     await db.execute(
-        "INSERT INTO outbox (event_id, stream, event_key, data) VALUES (%s, %s, %s, %s)",
-        (uuid.uuid4(), stream, key, data),
+        """
+        INSERT INTO outbox (event_id, stream, event_key, data, headers)
+        VALUES (%s, %s, %s, %s, %s)
+        """,
+        (uuid.uuid4(), stream, key, data, Jsonb(headers)),
     )
 
 

@@ -18,6 +18,7 @@ import pytest
 from events import ORDER_EVENTS, PAYMENT_EVENTS, PaymentReceived
 from fastapi.testclient import TestClient
 from local_postgres import Postgres
+from opentelemetry import trace
 from psycopg_pool import AsyncConnectionPool
 
 import rsc
@@ -125,6 +126,21 @@ async def test_each_group_handles_an_event_once(pool: AsyncConnectionPool) -> No
         assert await outbox.mark_handled(db, ORDER_EVENTS, "billing", message)
         assert await outbox.mark_handled(db, ORDER_EVENTS, "shipping", message)
         assert not await outbox.mark_handled(db, ORDER_EVENTS, "shipping", message)
+
+
+@pytest.mark.anyio
+async def test_event_has_the_current_trace(
+    pool: AsyncConnectionPool, db: psycopg.Connection
+) -> None:
+    state = trace.TraceState([("shop", "1")])
+    span = trace.NonRecordingSpan(trace.SpanContext(1, 2, is_remote=False, trace_state=state))
+
+    with trace.use_span(span):
+        async with database.transaction(pool) as transaction:
+            await outbox.add(transaction, ORDER_EVENTS, "1", {})
+
+    headers = {"traceparent": f"00-{1:032x}-{2:016x}-00", "tracestate": "shop=1"}
+    assert db.execute("SELECT headers FROM outbox").fetchall() == [(headers,)]
 
 
 @pytest.mark.anyio

@@ -7,6 +7,7 @@ import shlex
 import signal
 import socket
 import socketserver
+import subprocess
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -152,6 +153,39 @@ def test_handler_that_loses_its_connection_books_its_event_once(example: Example
         assert example.has_booked(running.client, KEY, 3)
 
 
+ADD_IN_A_SPAN = """
+import assert from "node:assert/strict";
+import { createRequire } from "node:module";
+import { context, createTraceState, propagation, trace } from "@opentelemetry/api";
+import * as outbox from "./dist/outbox.js";
+
+// The examples have only the API. These parts of an SDK come from the library's tests.
+const require = createRequire(`${process.cwd()}/../../node/`);
+const { AsyncLocalStorageContextManager } = require("@opentelemetry/context-async-hooks");
+const { W3CTraceContextPropagator } = require("@opentelemetry/core");
+context.setGlobalContextManager(new AsyncLocalStorageContextManager());
+propagation.setGlobalPropagator(new W3CTraceContextPropagator());
+
+const [traceId, spanId] = ["1".repeat(32), "2".repeat(16)];
+const span = { traceId, spanId, traceFlags: 1, traceState: createTraceState("shop=1") };
+await context.with(trace.setSpanContext(context.active(), span), async () => {
+  const db = outbox.prisma ?? new (await import("pg")).Pool();
+  await outbox.add(db, "order-events", "7", {});
+  const select = "SELECT headers FROM outbox";
+  const rows = outbox.prisma ? await db.$queryRawUnsafe(select) : (await db.query(select)).rows;
+  const traceparent = `00-${traceId}-${spanId}-01`;
+  assert.deepEqual(rows, [{ headers: { traceparent, tracestate: "shop=1" } }]);
+  process.exit(0);
+});
+"""
+
+
+@pytest.mark.parametrize("name", ["node", "prisma"])
+def test_event_in_node_has_the_current_trace(name: str) -> None:
+    command = "../dev/with-postgres.sh", "node", "--input-type=module", "--eval", ADD_IN_A_SPAN
+    subprocess.run(command, cwd=EXAMPLES / name, check=True, timeout=START_SECONDS)
+
+
 def test_rust_serves_readiness_and_metrics() -> None:
     with run(Rust()) as running:
         assert running.client.get("/ready").is_success
@@ -160,7 +194,9 @@ def test_rust_serves_readiness_and_metrics() -> None:
 
 def test_sql_of_the_guide_publishes_an_event_and_prunes_only_old_ids() -> None:
     guide = (ROOT / "docs/guides/database.md").read_text()
-    publish, prune = re.findall(r"^```sql\n(.*?)^```", guide, re.MULTILINE | re.DOTALL)
+    blocks = re.findall(r"^```sql\n(.*?)^```", guide, re.MULTILINE | re.DOTALL)
+    [publish] = [block for block in blocks if "INSERT INTO orders" in block]
+    [prune] = [block for block in blocks if "DELETE FROM handled_events" in block]
     with run(Rust()) as running:
         running.request(1)
         running.wait_until_booked(1)
@@ -229,4 +265,4 @@ def test_django_passes_its_own_tests() -> None:
         command = "../dev/with-postgres.sh", "python", "manage.py", "test"
         program = spawn(servers, Django(), *command)
         assert program.process.wait(START_SECONDS) == 0
-        assert "Ran 3 tests" in program.output()
+        assert "Ran 5 tests" in program.output()

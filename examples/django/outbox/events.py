@@ -1,10 +1,12 @@
 """Stores events for `rsc relay` to publish, and lets handlers recognize their repeats."""
 
+import json
 import uuid
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 from django.db import connection, transaction
+from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
 import rsc
 
@@ -27,10 +29,16 @@ def add(stream: str, key: str, event: object) -> None:
         raise RuntimeError("an event was added outside of a transaction")
     # An event that cannot be encoded fails this transaction, and never reaches the relay.
     data = rsc.Message(key, event).text("data")
+    # The handler continues the current trace, if there is one.
+    headers: dict[str, str] = {}
+    TraceContextTextMapPropagator().inject(headers)
     with connection.cursor() as cursor:
         cursor.execute(
-            "INSERT INTO outbox (event_id, stream, event_key, data) VALUES (%s, %s, %s, %s)",
-            [uuid.uuid4(), stream, key, data],
+            """
+            INSERT INTO outbox (event_id, stream, event_key, data, headers)
+            VALUES (%s, %s, %s, %s, %s)
+            """,
+            [uuid.uuid4(), stream, key, data, json.dumps(headers)],
         )
 
 

@@ -7,7 +7,9 @@ import uuid
 from urllib.parse import urlencode
 
 from django import db
+from django.core.management import call_command
 from django.test import TransactionTestCase
+from opentelemetry import trace
 from outbox import events
 
 import rsc
@@ -32,9 +34,12 @@ def relay_once(deployment: Deployment, stream: str) -> None:
 # A `TestCase` never commits, so the relay would not see its rows.
 class BillingTest(TransactionTestCase):
     def setUp(self) -> None:
-        # Django empties only the tables that have a model.
+        # Django empties only the tables that have a model. The relay would send an earlier
+        # test's rows again, because this test's Redis does not have them.
         with db.connection.cursor() as cursor:
-            cursor.execute("TRUNCATE outbox, handled_events")
+            cursor.execute(
+                "TRUNCATE outbox, outbox_scheduled, outbox_sent, outbox_lease, handled_events"
+            )
 
     def put_order(self, number: int, cents: int) -> int:
         path = f"/customers/7/orders/{number}"
@@ -60,6 +65,24 @@ class BillingTest(TransactionTestCase):
         message = rsc.Message("7", fields={"event_id": str(uuid.uuid4())})
         with self.assertRaises(db.InternalError):
             events.handle_once(billing.ORDER_EVENTS, billing.GROUP, message, catch_an_error)
+
+    def test_event_has_the_current_trace(self) -> None:
+        span = trace.NonRecordingSpan(trace.SpanContext(1, 2, is_remote=False))
+        with trace.use_span(span), events.atomic():
+            events.add(billing.ORDER_EVENTS, "7", {})
+
+        with db.connection.cursor() as cursor:
+            cursor.execute("SELECT headers ->> 'traceparent' FROM outbox")
+            self.assertEqual(cursor.fetchall(), [(f"00-{1:032x}-{2:016x}-00",)])
+
+    def test_second_migration_upgrades_an_outbox_without_headers(self) -> None:
+        call_command("migrate", "outbox", "0001", verbosity=0)
+        with db.connection.cursor() as cursor:
+            cursor.execute("ALTER TABLE outbox DROP COLUMN headers")
+
+        call_command("migrate", "outbox", verbosity=0)
+
+        self.assertEqual(self.put_order(number=1, cents=500), 204)
 
     def test_event_needs_a_transaction(self) -> None:
         with self.assertRaisesRegex(RuntimeError, "outside of a transaction"):

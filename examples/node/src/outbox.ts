@@ -1,6 +1,7 @@
 // Stores events for `rsc relay` to publish, and lets handlers recognize their repeats.
 
 import { randomUUID } from "node:crypto";
+import { context, propagation } from "@opentelemetry/api";
 import type { PoolClient } from "pg";
 import { encodeData, type Message } from "redis-stream-coordinator";
 
@@ -8,8 +9,18 @@ import { encodeData, type Message } from "redis-stream-coordinator";
 export async function add(db: PoolClient, stream: string, key: string, event: unknown): Promise<void> {
   // An event that cannot be encoded fails this transaction, and never reaches the relay.
   const data = encodeData(event);
-  const insert = "INSERT INTO outbox (event_id, stream, event_key, data) VALUES ($1, $2, $3, $4)";
-  await db.query(insert, [randomUUID(), stream, key, data]);
+  await db.query(
+    `INSERT INTO outbox (event_id, stream, event_key, data, headers)
+     VALUES ($1, $2, $3, $4, $5)`,
+    [randomUUID(), stream, key, data, traceHeaders()],
+  );
+}
+
+/** Returns the current trace, if there is one, for the handler to continue. */
+function traceHeaders(): string {
+  const carrier: Record<string, string> = {};
+  propagation.inject(context.active(), carrier);
+  return JSON.stringify({ traceparent: carrier.traceparent, tracestate: carrier.tracestate });
 }
 
 /** Returns false for a repeat. Call it in the transaction of the handler's work. */

@@ -1,5 +1,6 @@
 // Stores events for `rsc relay` to publish, and lets handlers recognize their repeats.
 
+import { context, propagation } from "@opentelemetry/api";
 import { PrismaPg } from "@prisma/adapter-pg";
 import { encodeData, type Message } from "redis-stream-coordinator";
 
@@ -26,8 +27,15 @@ export async function transaction(work: (db: Db) => Promise<void>): Promise<void
 /** Write or lock the key's own row first, so that its events stay in order. */
 export async function add(db: Db, stream: string, key: string, event: unknown): Promise<void> {
   await db.$executeRaw`
-    INSERT INTO outbox (event_id, stream, event_key, data)
-    VALUES (gen_random_uuid(), ${stream}, ${key}, ${encodeData(event)})`;
+    INSERT INTO outbox (event_id, stream, event_key, data, headers)
+    VALUES (gen_random_uuid(), ${stream}, ${key}, ${encodeData(event)}, ${traceHeaders()}::jsonb)`;
+}
+
+/** Returns the current trace, if there is one, for the handler to continue. */
+function traceHeaders(): string {
+  const carrier: Record<string, string> = {};
+  propagation.inject(context.active(), carrier);
+  return JSON.stringify({ traceparent: carrier.traceparent, tracestate: carrier.tracestate });
 }
 
 /** Returns false for a repeat. Call it in the transaction of the handler's work. */

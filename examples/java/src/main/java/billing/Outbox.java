@@ -3,8 +3,13 @@ package billing;
 import static java.nio.charset.StandardCharsets.UTF_8;
 
 import dev.rsc.Codec;
+import io.micrometer.observation.Observation;
+import io.micrometer.observation.ObservationRegistry;
+import io.micrometer.observation.transport.SenderContext;
 import java.io.IOException;
 import java.nio.ByteBuffer;
+import java.util.HashMap;
+import java.util.Map;
 import java.util.UUID;
 import org.springframework.jdbc.core.JdbcTemplate;
 import org.springframework.stereotype.Component;
@@ -16,10 +21,12 @@ import org.springframework.transaction.annotation.Transactional;
 class Outbox {
     private final JdbcTemplate database;
     private final Codec codec;
+    private final ObservationRegistry observations;
 
-    Outbox(JdbcTemplate database, Codec codec) {
+    Outbox(JdbcTemplate database, Codec codec, ObservationRegistry observations) {
         this.database = database;
         this.codec = codec;
+        this.observations = observations;
     }
 
     /** Write or lock the key's own row first, so that its events stay in order. */
@@ -27,8 +34,19 @@ class Outbox {
     void add(String stream, String key, Object event) {
         // An event that cannot be encoded fails this transaction, and never reaches the relay.
         var data = encode(key, event);
-        var insert = "INSERT INTO outbox (event_id, stream, event_key, data) VALUES (?, ?, ?, ?)";
-        database.update(insert, UUID.randomUUID(), stream, key, data);
+        var insert = """
+                INSERT INTO outbox (event_id, stream, event_key, data, headers)
+                VALUES (?, ?, ?, ?, jsonb_strip_nulls(
+                    jsonb_build_object('traceparent', ?::text, 'tracestate', ?::text)))""";
+        // With Micrometer Tracing, the observation fills in its trace, for the listener to continue.
+        var trace = new HashMap<String, String>();
+        var context = new SenderContext<Map<String, String>>(Map::put);
+        context.setCarrier(trace);
+        Observation.createNotStarted("outbox.add", () -> context, observations).observe(() -> {
+            var traceparent = trace.get("traceparent");
+            var tracestate = trace.get("tracestate");
+            database.update(insert, UUID.randomUUID(), stream, key, data, traceparent, tracestate);
+        });
     }
 
     private String encode(String key, Object event) {
