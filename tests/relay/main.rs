@@ -5,6 +5,7 @@
 mod connections;
 mod database_faults;
 mod fixture;
+mod guides;
 mod headers;
 mod lease;
 mod lost_writes;
