@@ -109,7 +109,7 @@ def test_request_cannot_overtake_an_earlier_one_of_its_key(example: Example) -> 
                 PERFORM pg_advisory_xact_lock_shared(1);
                 RETURN NULL;
             END $$;
-            CREATE TRIGGER gate AFTER INSERT ON outbox EXECUTE FUNCTION pass_gate()
+            CREATE TRIGGER gate AFTER INSERT ON outbox FOR EACH ROW EXECUTE FUNCTION pass_gate()
         """)
 
         with psycopg.connect(running.database_url) as gate:
