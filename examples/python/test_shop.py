@@ -73,7 +73,7 @@ def wait_until(condition: Callable[[], bool]) -> None:
 
 def relay_once(postgres: Postgres) -> None:
     """Publishes the outbox to the servers of `rsc_deployment`."""
-    command = ["rsc", "relay", ORDER_EVENTS, PAYMENT_EVENTS, "--once"]
+    command = ["rsc", "relay", ORDER_EVENTS, PAYMENT_EVENTS, "--once", "--resend-window=0s"]
     subprocess.run(command, env=os.environ | {"RSC_DATABASE_URL": postgres.dsn}, check=True)
 
 

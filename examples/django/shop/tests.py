@@ -28,18 +28,17 @@ def relay_once(deployment: Deployment, stream: str) -> None:
     environment["RSC_DATABASE_URL"] = f"postgresql://?{parameters}"
     environment["RSC_COORDINATOR"] = deployment.coordinator_url
     environment["RSC_REDIS_URL"] = deployment.redis_url
-    subprocess.run(["rsc", "relay", stream, "--once"], env=environment, check=True)
+    # The relay keeps no published rows, or it would send them to the next test's Redis too.
+    command = ["rsc", "relay", stream, "--once", "--resend-window=0s"]
+    subprocess.run(command, env=environment, check=True)
 
 
 # A `TestCase` never commits, so the relay would not see its rows.
 class BillingTest(TransactionTestCase):
     def setUp(self) -> None:
-        # Django empties only the tables that have a model. The relay would send an earlier
-        # test's rows again, because this test's Redis does not have them.
+        # Django empties only the tables that have a model.
         with db.connection.cursor() as cursor:
-            cursor.execute(
-                "TRUNCATE outbox, outbox_scheduled, outbox_sent, outbox_lease, handled_events"
-            )
+            cursor.execute("TRUNCATE outbox, outbox_scheduled, handled_events")
 
     def put_order(self, number: int, cents: int) -> int:
         path = f"/customers/7/orders/{number}"

@@ -35,7 +35,9 @@ class TestDatabase implements DynamicPropertyRegistrar, AutoCloseable {
 
     /** Publishes the stream's rows of the outbox to the test's servers. */
     void relayOnce(RscTestServers servers, String stream) throws IOException, InterruptedException {
-        var command = new ProcessBuilder("rsc", "relay", stream, "--once").redirectErrorStream(true);
+        // The relay keeps no published rows, or it would send them to a later test's new Redis too.
+        var command = new ProcessBuilder("rsc", "relay", stream, "--once", "--resend-window=0s");
+        command.redirectErrorStream(true);
         var environment = command.environment();
         environment.keySet().removeIf(name -> name.startsWith("RSC_"));
         environment.put("RSC_DATABASE_URL", settings.getProperty("DATABASE_URL"));
