@@ -169,14 +169,16 @@ async fn switch_over(statements: &[&str]) {
     let new_primary = start_database().await;
     let address = Proxy::start(fixture.postgres.port);
     let relay = Relay::start(&fixture.cli(), &["orders", "--database-url", &url_at(address.port())]).await;
+    fixture.insert(&["a"], 1..=1).await;
+    fixture.wait_for_rows(0).await;
 
     address.redirect_new_connections(new_primary.port);
     for statement in statements {
         fixture.postgres.execute(statement).await;
     }
     let switched = Instant::now();
-    new_primary.execute(&insert(&["a"], 1..=1)).await;
-    wait_until("the new primary's row is published", async || fixture.published("a") == [1]).await;
+    new_primary.execute(&insert(&["a"], 2..=2)).await;
+    wait_until("the new primary's row is published", async || fixture.published("a") == [1, 2]).await;
 
     assert!(switched.elapsed() < Duration::from_secs(30), "{:?}", switched.elapsed());
     assert!(relay.log().contains(DATABASE_WARNING));
@@ -190,6 +192,18 @@ async fn leaves_an_old_primary_that_turns_read_only() {
 #[tokio::test]
 async fn leaves_an_old_primary_that_is_read_only_for_new_sessions() {
     switch_over(&["ALTER DATABASE postgres SET default_transaction_read_only = on"]).await;
+}
+
+#[tokio::test]
+async fn url_or_role_may_override_a_read_only_database() {
+    let fixture = Fixture::start().await;
+    let database = fixture.postgres.connect().await;
+    database.batch_execute("ALTER DATABASE postgres SET default_transaction_read_only = on").await.unwrap();
+    expect(&fixture, "db.test", "", Some("read-only")).await;
+    expect(&fixture, "db.test", "options=-c%20default_transaction_read_only%3Doff", None).await;
+
+    database.batch_execute("ALTER ROLE postgres SET default_transaction_read_only = off").await.unwrap();
+    expect(&fixture, "db.test", "", None).await;
 }
 
 #[tokio::test]

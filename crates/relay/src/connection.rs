@@ -33,8 +33,6 @@ pub(crate) type Parameter<'a> = (&'a (dyn ToSql + Sync), Type);
 pub(crate) struct Connection {
     client: Client,
     tls: MakeRustlsConnect,
-    /// The result of [`check_primary`] when the session began.
-    read_only_defaults: Vec<String>,
     primary_checked_at: Mutex<Instant>,
     /// Drives the socket. Dropping it closes the socket, even if a reply is outstanding.
     _task: JoinSet<()>,
@@ -98,19 +96,16 @@ impl Connection {
                 tracing::debug!(%error, "database connection ended");
             }
         });
-        let read_only_defaults = check_primary(&client).await?;
+        check_primary(&client).await?;
         let primary_checked_at = Mutex::new(Instant::now());
-        Ok(Connection { client, tls, read_only_defaults, primary_checked_at, _task: task })
+        Ok(Connection { client, tls, primary_checked_at, _task: task })
     }
 
-    /// Fails if the server has stopped accepting writes, or may refuse those of a new session.
     async fn check_still_primary(&self) -> Result<(), DatabaseError> {
         if self.primary_checked_at.lock().elapsed() < PRIMARY_CHECK_INTERVAL {
             return Ok(());
         }
-        if within(TIMEOUT, check_primary(&self.client)).await? != self.read_only_defaults {
-            return Err(DatabaseError::ReadOnlyDefaultChanged);
-        }
+        within(TIMEOUT, check_primary(&self.client)).await?;
         *self.primary_checked_at.lock() = Instant::now();
         Ok(())
     }
@@ -179,17 +174,21 @@ fn config_for(shared: &Config, server: &Server, address: Option<IpAddr>) -> Conf
     config
 }
 
-/// Fails unless the session can write. A standby's reads would return rows that have been deleted.
-///
-/// Returns what `ALTER DATABASE` and `ALTER ROLE` have set `default_transaction_read_only` to. Only a new
-/// session gets those settings, so an open one must watch them.
-async fn check_primary(client: &Client) -> Result<Vec<String>, DatabaseError> {
+/// Fails unless this session can write, and a new one could. A standby's reads would return rows that
+/// have been deleted.
+async fn check_primary(client: &Client) -> Result<(), DatabaseError> {
+    // `ALTER ROLE` and `ALTER DATABASE` affect only new sessions, so their settings are looked up. The
+    // URL's `options` override both, and the role's setting overrides the database's.
     let statement = "
-        SELECT pg_is_in_recovery(), current_setting('transaction_read_only') = 'on', ARRAY(
-            SELECT concat_ws(' ', setdatabase, setrole, setting)
-            FROM pg_db_role_setting, unnest(setconfig) AS setting
-            WHERE setting LIKE 'default_transaction_read_only=%' ORDER BY 1
-        )";
+        SELECT pg_is_in_recovery(), current_setting('transaction_read_only') = 'on' OR (
+            SELECT split_part(entry, '=', 2)::boolean FROM pg_db_role_setting, unnest(setconfig) AS entry
+            WHERE entry LIKE 'default_transaction_read_only=%'
+                AND setrole IN (0, (SELECT oid FROM pg_roles WHERE rolname = session_user))
+                AND setdatabase IN (0, (SELECT oid FROM pg_database WHERE datname = current_database()))
+                AND (SELECT source FROM pg_settings WHERE name = 'default_transaction_read_only')
+                    NOT IN ('client', 'session')
+            ORDER BY setrole DESC, setdatabase DESC LIMIT 1
+        ) IS TRUE";
     let row = client.query_typed_one(statement, &[]).await?;
     let is_standby: bool = row.try_get(0)?;
     let is_read_only: bool = row.try_get(1)?;
@@ -198,7 +197,7 @@ async fn check_primary(client: &Client) -> Result<Vec<String>, DatabaseError> {
     } else if is_read_only {
         Err(DatabaseError::ReadOnly)
     } else {
-        Ok(row.try_get(2)?)
+        Ok(())
     }
 }
 

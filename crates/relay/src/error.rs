@@ -35,8 +35,6 @@ pub(crate) enum DatabaseError {
     Standby,
     #[error("transactions are read-only; connect to the primary, or turn off default_transaction_read_only")]
     ReadOnly,
-    #[error("default_transaction_read_only has changed for a database or a role")]
-    ReadOnlyDefaultChanged,
     #[error(
         "row-level security is active on the table {table}, and could hide rows; run ALTER ROLE {role} \
          BYPASSRLS, or ALTER TABLE {table} DISABLE ROW LEVEL SECURITY"
