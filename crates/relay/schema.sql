@@ -64,15 +64,28 @@ BEGIN
         ADD COLUMN IF NOT EXISTS marks jsonb NOT NULL DEFAULT '{}';
 
     -- More fields for the message, such as {"traceparent": "00-..."}.
-    ALTER TABLE outbox ADD COLUMN IF NOT EXISTS
-    headers jsonb CONSTRAINT headers_are_text_without_reserved_names CHECK (
-        jsonb_typeof(headers) = 'object' AND octet_length(headers::text) <= 8 * 1024
-        AND NOT jsonb_path_exists(headers, 'strict $.keyvalue() ? (
-            @.value.type() != "string" || @.key == "data" || @.key == "event_id"
-            || @.key starts with "rsc-" && (@.key != "rsc-only-group" || @.value == ""))')
-    );
+    ALTER TABLE outbox ADD COLUMN IF NOT EXISTS headers jsonb;
 
-    CREATE INDEX IF NOT EXISTS outbox_by_key ON outbox (stream, event_key, id);
+    IF NOT EXISTS (
+        SELECT FROM pg_constraint
+        WHERE conrelid = 'outbox'::regclass AND conname = 'headers_are_text_without_reserved_names'
+    ) THEN
+        -- No waiting row has headers, so NOT VALID only saves a scan under the lock.
+        ALTER TABLE outbox ADD CONSTRAINT headers_are_text_without_reserved_names CHECK (
+            jsonb_typeof(headers) = 'object' AND octet_length(headers::text) <= 8 * 1024
+            AND NOT jsonb_path_exists(headers, 'strict $.keyvalue() ? (
+                @.value.type() != "string" || @.key == "data" || @.key == "event_id"
+                || @.key starts with "rsc-" && (@.key != "rsc-only-group" || @.value == ""))')
+        ) NOT VALID;
+    END IF;
+
+    -- Only a new table lacks this index. Your migration tool may have given it another name.
+    IF NOT EXISTS (
+        SELECT FROM pg_index
+        WHERE indrelid = 'outbox'::regclass AND strpos(pg_get_indexdef(indexrelid), '(stream, event_key, id)') > 0
+    ) THEN
+        CREATE INDEX IF NOT EXISTS outbox_by_key ON outbox (stream, event_key, id);
+    END IF;
 END
 $$;
 

@@ -23,6 +23,11 @@ async fn idle_relays_write_nothing() {
     let not_due = "INSERT INTO outbox_scheduled (event_id, stream, event_key, data, due_at)
         VALUES (gen_random_uuid(), 'orders', 'a', '2', 'infinity')";
     fixture.postgres.execute(not_due).await;
+    // A statement fires these even if it changes no row.
+    let audit = "CREATE FUNCTION audit() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM txid_current(); RETURN NULL; END';
+        CREATE TRIGGER audit AFTER INSERT ON outbox EXECUTE FUNCTION audit();
+        CREATE TRIGGER audit AFTER DELETE ON outbox_sent EXECUTE FUNCTION audit();";
+    fixture.postgres.execute(audit).await;
     fixture.insert(&["a"], 1..=1).await;
     fixture.wait_for_rows(0).await;
     looks.wait_for(looks.count() + 20).await;

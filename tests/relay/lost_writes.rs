@@ -227,6 +227,24 @@ async fn repeated_event_id_delays_only_its_row_in_a_restore() {
 }
 
 #[tokio::test]
+async fn restore_goes_on_after_another_transaction_has_deleted_its_chunk() {
+    let fixture = Fixture::start_with(RedisServer::start()).await;
+    publish_and_lose(&fixture, &[&insert(&["erased"], 1..=1), &insert(&["kept"], 1..=5)]).await;
+    let operator = fixture.postgres.connect().await;
+    operator.batch_execute("BEGIN; DELETE FROM outbox_sent WHERE event_key = 'erased'").await.unwrap();
+    let _relay = fixture.relay().await;
+    // Only a chunk of one row waits this long.
+    let waiting = "SELECT count(*) FROM pg_locks, pg_stat_activity AS activity
+        WHERE NOT granted AND pg_locks.pid = activity.pid AND query_start < clock_timestamp() - interval '0.2 s'";
+    wait_until("the restore waits for the row", async || fixture.postgres.number(waiting).await > 0).await;
+
+    operator.batch_execute("COMMIT").await.unwrap();
+
+    wait_until("the other rows are back", async || fixture.published("kept") == [1, 2, 3, 4, 5]).await;
+    assert_eq!(fixture.message_count(), 5);
+}
+
+#[tokio::test]
 async fn sent_rows_outlast_the_window_while_the_stream_is_lost() {
     let fixture = Fixture::start().await;
     fixture.insert(&["a", "b"], 1..=3).await;

@@ -11,7 +11,7 @@ use crate::database::{Database, Value, first_value};
 use crate::error::DatabaseError;
 use crate::event::{Event, RowId};
 use crate::pass::Read;
-use crate::statements::{CHUNK_ROWS, Statement, Statements, WALK_ROWS};
+use crate::statements::{CHUNK_ROWS, Chore, Statement, Statements, WALK_ROWS};
 use crate::storage::{Batch, Lease, Restored, SentRow, Tables};
 use crate::warnings::WarningLimit;
 
@@ -73,12 +73,15 @@ impl Outbox {
     }
 
     /// Moves the due rows of one table, except for those that the outbox refuses.
-    async fn move_due_rows(&self, statement: &Statement) -> Result<bool, DatabaseError> {
+    async fn move_due_rows(&self, chore: &Chore) -> Result<bool, DatabaseError> {
+        if self.shared.upkeep.query(&chore.look, &[&self.stream]).await?.is_empty() {
+            return Ok(false);
+        }
         let mut has_moved = false;
         let mut refused = 0;
         loop {
             let chunk = shrinking_chunk(async |limit| {
-                let rows = self.shared.upkeep.query(statement, &[&self.stream, &refused, &limit]).await?;
+                let rows = self.shared.upkeep.query(&chore.work, &[&self.stream, &refused, &limit]).await?;
                 let count: i64 = first_value(&rows)?.unwrap_or(0);
                 Ok((count, limit))
             });
@@ -205,7 +208,11 @@ impl Tables for Outbox {
     }
 
     async fn prune(&self, time: SystemTime) -> Result<bool, DatabaseError> {
-        match self.shared.upkeep.query(&self.statements().prune, &[&self.stream, &time]).await {
+        let Chore { look, work } = &self.statements().prune;
+        if self.shared.upkeep.query(look, &[&self.stream, &time]).await?.is_empty() {
+            return Ok(false);
+        }
+        match self.shared.upkeep.query(work, &[&self.stream, &time]).await {
             Err(error) if error.is_lock_timeout() => Ok(false),
             result => Ok(first_value(&result?)? == Some(CHUNK_ROWS)),
         }

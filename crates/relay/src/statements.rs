@@ -49,6 +49,13 @@ impl Statement {
     }
 }
 
+/// A statement that usually has nothing to do. Even then it would fire the tables' statement triggers, and
+/// appear in logs of writes, so it runs only if `look` returns a row.
+pub(crate) struct Chore {
+    pub(crate) look: Statement,
+    pub(crate) work: Statement,
+}
+
 /// The quoted names of the tables.
 pub(crate) struct TableNames {
     pub(crate) outbox: String,
@@ -72,9 +79,9 @@ pub(crate) struct Statements {
     pub(crate) record_by_id: Statement,
     pub(crate) find_kept: Statement,
     pub(crate) restore: Statement,
-    pub(crate) prune: Statement,
-    pub(crate) move_scheduled: Statement,
-    pub(crate) move_deferred: Statement,
+    pub(crate) prune: Chore,
+    pub(crate) move_scheduled: Chore,
+    pub(crate) move_deferred: Chore,
     pub(crate) oldest_row: Statement,
 }
 
@@ -130,8 +137,8 @@ impl Statements {
             &self.read_walk,
             &self.record_by_id,
             &self.restore,
-            &self.move_scheduled,
-            &self.move_deferred,
+            &self.move_scheduled.work,
+            &self.move_deferred.work,
         ]
     }
 }
@@ -269,7 +276,8 @@ impl TableNames {
     }
 
     /// Takes the markers, the first mark, the limit, the lock timeout, and whether to insert at all.
-    /// Returns the number of rows and their last mark, or no row if it is fenced.
+    /// Returns the number of rows and the mark at which to go on, or no row if it is fenced. The mark is null
+    /// only if nothing is left. It stays where it was if another transaction has changed a selected row.
     ///
     /// A row whose `event_id` or `id` is in the outbox is *deferred*: it stays, with a negative mark.
     fn restore(&self) -> Statement {
@@ -280,9 +288,10 @@ impl TableNames {
             "SELECT ctid AS place, mark, id FROM {sent}
              WHERE {is_lost} AND (SELECT set_config('lock_timeout', $7, true) FROM fence) IS NOT NULL"
         );
-        let lost = delete_chunk(sent, &first_rows(&rows, "mark, id", "$6", CHUNK_ROWS), is_lost);
+        let selected = first_rows(&rows, "mark, id", "$6", CHUNK_ROWS);
+        let lost = delete_chunk(sent, "SELECT place FROM selected", is_lost);
         let text = format!(
-            "WITH fence AS ({fence}), lost AS ({lost} RETURNING *), restored AS (
+            "WITH fence AS ({fence}), selected AS ({selected}), lost AS ({lost} RETURNING *), restored AS (
                  INSERT INTO {outbox} (id, {EVENT_COLUMNS}, created_at) OVERRIDING SYSTEM VALUE
                  SELECT id, {EVENT_COLUMNS}, created_at FROM lost WHERE $8 ORDER BY id
                  ON CONFLICT DO NOTHING
@@ -292,29 +301,36 @@ impl TableNames {
                  SELECT id, {EVENT_COLUMNS}, created_at, shard, mark - {MAX_MARKER} FROM lost
                  WHERE ((id, event_id) IN (SELECT id, event_id FROM restored)) IS NOT TRUE
              )
-             SELECT (SELECT count(*) FROM lost), (SELECT max(mark) FROM lost) FROM fence"
+             SELECT deleted.count,
+                 CASE WHEN deleted.count < (SELECT count(*) FROM selected) THEN $5 ELSE deleted.last_mark END
+             FROM fence, (SELECT count(*), max(mark) AS last_mark FROM lost) AS deleted"
         );
         with_lease(text, &[Type::TEXT, Type::INT8, Type::INT8, Type::TEXT, Type::BOOL])
     }
 
     /// Takes the time before which rows have expired, and returns how many it has deleted.
-    fn prune(&self) -> Statement {
+    fn prune(&self) -> Chore {
         let sent = &self.sent;
         let is_sent = "stream = $1 AND mark >= 0";
-        let turn = take_turn("prune");
-        let rows = format!("SELECT ctid AS place, mark, id, sent_at FROM {sent} WHERE {is_sent} AND {turn}");
-        let oldest = first_rows(&rows, "mark, id", &CHUNK_ROWS.to_string(), CHUNK_ROWS);
-        let expired = format!("SELECT place FROM ({oldest}) AS oldest WHERE sent_at < $2");
+        let expired_if = |condition: &str| {
+            let rows = format!(
+                "SELECT ctid AS place, mark, id, sent_at FROM {sent} WHERE {is_sent} AND {condition}"
+            );
+            let oldest = first_rows(&rows, "mark, id", &CHUNK_ROWS.to_string(), CHUNK_ROWS);
+            format!("SELECT place FROM ({oldest}) AS oldest WHERE sent_at < $2")
+        };
+        let look = format!("SELECT FROM ({}) AS expired LIMIT 1", expired_if("true"));
+        let expired = expired_if(&self.take_turn("prune"));
         let pruned = delete_chunk(sent, &expired, &format!("{is_sent} AND sent_at < $2"));
-        let text = format!("WITH pruned AS ({pruned} RETURNING 1) SELECT count(*) FROM pruned");
-        for_stream(text, &[Type::TIMESTAMPTZ])
+        let work = format!("WITH pruned AS ({pruned} RETURNING 1) SELECT count(*) FROM pruned");
+        Chore { look: for_stream(look, &[Type::TIMESTAMPTZ]), work: for_stream(work, &[Type::TIMESTAMPTZ]) }
     }
 
-    /// Takes how many due rows of `source` to skip, and the limit. Returns how many it has moved.
-    fn move_due(&self, source: &str, is_due: &str, order: &str) -> Statement {
+    /// The work takes how many due rows of `source` to skip, and the limit. It returns how many it has moved.
+    fn move_due(&self, source: &str, is_due: &str, order: &str) -> Chore {
         let outbox = &self.outbox;
         let is_due = format!("stream = $1 AND {is_due}");
-        let turn = take_turn("move");
+        let turn = self.take_turn("move");
         let rows = format!(
             "SELECT place FROM (
                  SELECT ctid AS place FROM {source} AS source
@@ -330,7 +346,19 @@ impl TableNames {
              )
              SELECT count(*) FROM due"
         );
-        for_stream(text, &[Type::INT8, Type::INT8])
+        let look = format!("SELECT FROM {source} WHERE {is_due} ORDER BY {order} LIMIT (SELECT 1)");
+        Chore { look: for_stream(look, &[]), work: for_stream(text, &[Type::INT8, Type::INT8]) }
+    }
+
+    /// Returns a condition that is false while another relay does this `job` for the stream. It also makes the
+    /// statement fail rather than wait for an application's transaction. Both end with the statement.
+    fn take_turn(&self, job: &str) -> String {
+        // Another schema can have a stream of the same name.
+        let table_id = format!("pg_typeof(NULL::{})::oid::bigint", self.outbox);
+        format!(
+            "(SELECT pg_try_advisory_xact_lock(hashtextextended('rsc relay {job} ' || $1, {table_id}))
+                 AND set_config('lock_timeout', '25ms', true) IS NOT NULL)"
+        )
     }
 
     /// Returns the stream and the age of the row that has waited longest, in the outbox or since it is due.
@@ -386,14 +414,5 @@ fn delete_chunk(table: &str, chunk: &str, condition: &str) -> String {
     format!(
         "DELETE FROM {table} WHERE ctid = ANY(ARRAY(SELECT place FROM ({chunk}) AS chunk))
              AND ({condition}) IS TRUE"
-    )
-}
-
-/// Returns a condition that is false while another relay does this `job` for the stream. It also makes the
-/// statement fail rather than wait for an application's transaction. Both end with the statement.
-fn take_turn(job: &str) -> String {
-    format!(
-        "(SELECT pg_try_advisory_xact_lock(hashtextextended('rsc relay {job} ' || $1, 0))
-             AND set_config('lock_timeout', '25ms', true) IS NOT NULL)"
     )
 }

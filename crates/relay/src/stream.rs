@@ -146,10 +146,13 @@ impl<T: Tables, S: Shards> StreamRelay<T, S> {
     /// Keeps the lease while `work` runs. Two slow relays would otherwise fence each other for ever.
     async fn renewing<R>(&self, lease: &Lease, work: impl Future<Output = R>) -> R {
         let renewals = async {
+            let mut warnings = WarningLimit::default();
             loop {
                 sleep(RENEW_INTERVAL).await;
-                if let Err(error) = self.tables.renew_lease(lease).await {
-                    tracing::debug!(stream = self.stream, %error, "failed to renew the lease");
+                if let Err(error) = self.tables.renew_lease(lease).await
+                    && warnings.allows()
+                {
+                    tracing::warn!(stream = self.stream, %error, "failed to renew the lease");
                 }
             }
         };
