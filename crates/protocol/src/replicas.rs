@@ -67,7 +67,7 @@ pub enum ReplicaRisk {
     },
     /// The master reports no offsets, and `WAIT` does not count a replica that it lists.
     NeverConfirmed,
-    /// The master is not the known one or its successor, and nobody has vouched for it yet.
+    /// The master is not the known one or its successor, and no witness has vouched for it yet.
     Unverified,
     /// The master has lately taken over without some confirmed writes.
     LostWrites,

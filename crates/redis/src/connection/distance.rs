@@ -21,7 +21,7 @@ const MAX_WAIT_MS: u64 = 150;
 
 /// Returns those of `members` that acknowledge each `write` late, and the least time that each has taken.
 ///
-/// `listed` is the number of the master's replicas. A failure to measure names nobody.
+/// `listed` is the number of the master's replicas. A failure to measure names no replica.
 pub(super) async fn measure(
     connection: &Arc<Connection>,
     write: &Cmd,

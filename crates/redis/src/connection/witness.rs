@@ -85,7 +85,7 @@ const MAX_PING_TIME: Duration = Duration::from_secs(1);
 /// After a partition, pongs count only from this time on. An election that it has started is over by then.
 const ELECTION_TIME: Duration = Duration::from_secs(3);
 
-/// What a cluster node's own pings have shown about the other masters, by their IDs.
+/// The results of a cluster node's own pings of the other masters, by their IDs.
 ///
 /// `pong-recv` also rises when a third node reports a pong, which shows nothing about a partition between the
 /// two. Such gossip carries whole seconds. It soon overwrites a direct pong, so those are remembered.

@@ -60,7 +60,7 @@ pub struct NodeMemory {
     pub persistence_gap: Option<PersistenceGap>,
 }
 
-/// What a master has instead of an append-only file.
+/// The protection that a master has instead of an append-only file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PersistenceGap {
     /// The master has no replica either.

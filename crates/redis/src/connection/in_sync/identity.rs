@@ -15,7 +15,7 @@ pub(super) enum Succession {
     /// It has been promoted in place of the earlier one, or is the same process with a new history.
     Successor,
     /// Nothing shows that it has taken over.
-    Stranger,
+    Unverified,
 }
 
 /// A master as of its latest reply.
@@ -61,7 +61,7 @@ impl Identity {
         // it was not running beside itself.
         let continues_history = info.fork.is_some_and(|fork| fork.replication_id == self.replication_id);
         let is_promoted = continues_history && process.was_running_at(self.replied_at);
-        if is_promoted || self.is_of(info, process) { Succession::Successor } else { Succession::Stranger }
+        if is_promoted || self.is_of(info, process) { Succession::Successor } else { Succession::Unverified }
     }
 
     /// Returns whether the same server has sent `info`. Its first replica gives it a new replication ID.

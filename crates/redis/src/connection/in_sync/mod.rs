@@ -3,10 +3,10 @@
 //! A write needs all [in-sync replicas], as with Kafka's `acks=all`. Unlike in Kafka, each client and
 //! coordinator keeps the set itself, and a master that has been replaced does not know it.
 //!
-//! Two events put a master in *doubt*: it loses a replica, which may have been promoted, or it is a
-//! *stranger*, which does not continue the master that this process knows. If a doubt ends too early, a former
-//! master confirms writes that the new one never gets. If it never ends, the stream stops. Writes therefore
-//! wait until a [witness](super::witness) vouches for the master, or, where there is no witness, for
+//! Two events put a master in *doubt*: it loses a replica, which may have been promoted, or it is
+//! *unverified*, because it does not continue the master that this process knows. If a doubt ends too early, a
+//! former master confirms writes that the new one never gets. If it never ends, the stream stops. Writes
+//! therefore wait until a [witness](super::witness) vouches for the master, or, where there is no witness, for
 //! [`TIME_WITHOUT_WITNESS`].
 //!
 //! This module decides about doubts. `identity` recognizes a master, `set` follows its replicas, and `replica`
@@ -77,12 +77,12 @@ impl Master {
 /// A master that has restarted, or a former one that has returned. No replica that joins it can vouch for it,
 /// because another one may have been promoted.
 #[derive(Debug)]
-struct Stranger {
+struct Unverified {
     master: Master,
     since: Instant,
 }
 
-/// What others have said about the master during its present doubt.
+/// The statements of others about the master during its present doubt.
 #[derive(Debug, Default)]
 struct Evidence {
     /// The witness's latest testimony, and when it was asked.
@@ -99,7 +99,7 @@ pub(super) struct InSyncReplicas {
     /// `None` before the first reply, unless a coordinator has announced it.
     known: Option<Master>,
     /// Set while the replies come from another master.
-    stranger: Option<Stranger>,
+    unverified: Option<Unverified>,
     evidence: Evidence,
     /// One for each sentinel that has replied.
     rankings: Vec<Ranking>,
@@ -129,7 +129,8 @@ impl InSyncReplicas {
         self.has_wait_counted |= report.wait.is_some_and(|wait| wait.confirmed > 0);
         let is_vouched_for = self.is_vouched_for();
         let rankings = &self.rankings;
-        let master = self.stranger.as_mut().map(|stranger| &mut stranger.master).or(self.known.as_mut());
+        let master =
+            self.unverified.as_mut().map(|unverified| &mut unverified.master).or(self.known.as_mut());
         let Some(master) = master else { return Vec::new() };
         master.identity = Identity::of(report);
         let losses_before = master.replicas.latest_loss();
@@ -137,8 +138,8 @@ impl InSyncReplicas {
         // The testimony is older than a loss that this very reply shows.
         if is_vouched_for && master.replicas.latest_loss() <= losses_before {
             transitions.extend(master.replicas.release());
-            if let Some(stranger) = self.stranger.take() {
-                self.known = Some(stranger.master);
+            if let Some(unverified) = self.unverified.take() {
+                self.known = Some(unverified.master);
             }
         }
         self.has_had_members |= self.replicas().is_some_and(|replicas| replicas.required() > 0);
@@ -149,7 +150,7 @@ impl InSyncReplicas {
         transitions
     }
 
-    /// Finds out whether the known master, its successor or a stranger has replied.
+    /// Finds out whether the known master, its successor or an unverified master has replied.
     fn identify(&mut self, report: &Report<'_>) {
         let Some(known) = &self.known else {
             // The sentinels may know of a replica that has just left, to replace this master.
@@ -158,23 +159,23 @@ impl InSyncReplicas {
             self.has_earlier_backlog = report.info.has_backlog;
             return;
         };
-        let previous = self.stranger.take();
+        let previous = self.unverified.take();
         match known.identity.succession(report.info, report.process) {
             Succession::Same if previous.is_none() => return,
             Succession::Same => {}
-            Succession::Stranger if self.has_had_replicas() => match previous {
-                Some(stranger) if stranger.master.identity.is_of(report.info, report.process) => {
-                    self.stranger = Some(stranger);
+            Succession::Unverified if self.has_had_replicas() => match previous {
+                Some(unverified) if unverified.master.identity.is_of(report.info, report.process) => {
+                    self.unverified = Some(unverified);
                     return;
                 }
                 _ => {
                     let master = Master::new(report, ReplicaSet::default());
-                    self.stranger = Some(Stranger { master, since: report.received_at });
+                    self.unverified = Some(Unverified { master, since: report.received_at });
                 }
             },
             // A new master must not wait for the former one, or for itself. Nothing can have replaced a
             // master that never had a replica.
-            Succession::Successor | Succession::Stranger => {
+            Succession::Successor | Succession::Unverified => {
                 self.known = Some(Master::new(report, ReplicaSet::default()));
             }
         }
@@ -184,7 +185,7 @@ impl InSyncReplicas {
     /// Returns when the latest of the events happened that keep the master in doubt.
     fn latest_loss(&self) -> Option<Instant> {
         let of_replicas = self.replicas().and_then(ReplicaSet::latest_loss);
-        of_replicas.max(self.stranger.as_ref().map(|stranger| stranger.since))
+        of_replicas.max(self.unverified.as_ref().map(|unverified| unverified.since))
     }
 
     /// Returns whether the evidence ends the doubt. All losses end together, because a failover takes the
@@ -208,8 +209,9 @@ impl InSyncReplicas {
             return false;
         }
         // The name can still be this master's, as a host name or behind a NAT. For the known master that is
-        // likely, unless one of its replicas has that name. A stranger gets no such benefit.
-        self.stranger.is_some() || self.replicas().is_some_and(|replicas| replicas.has_listed(&hello.master))
+        // likely, unless one of its replicas has that name. An unverified master gets no such benefit.
+        self.unverified.is_some()
+            || self.replicas().is_some_and(|replicas| replicas.has_listed(&hello.master))
     }
 
     /// Returns whether the master may have been replaced.
@@ -243,11 +245,12 @@ impl InSyncReplicas {
     pub(super) fn prefers(&self, info: &MasterInfo<'_>, process: &ServerProcess) -> bool {
         let after = |master: &Master| master.identity.succession(info, process);
         let after_known = self.known.as_ref().map(after);
-        match &self.stranger {
+        match &self.unverified {
             None => after_known == Some(Succession::Successor),
             // A replica can follow a restarted master for a moment before it is promoted.
-            Some(stranger) => {
-                after_known != Some(Succession::Stranger) || after(&stranger.master) == Succession::Successor
+            Some(unverified) => {
+                after_known != Some(Succession::Unverified)
+                    || after(&unverified.master) == Succession::Successor
             }
         }
     }
@@ -257,21 +260,21 @@ impl InSyncReplicas {
         matches!(self.evidence.testimony, Some((Testimony::Isolated, _)))
     }
 
-    pub(super) fn is_at_stranger(&self) -> bool {
-        self.stranger.is_some()
+    pub(super) fn is_unverified(&self) -> bool {
+        self.unverified.is_some()
     }
 
     /// Returns the replicas of the master that has replied last.
     pub(super) fn replicas(&self) -> Option<&ReplicaSet> {
-        let master = self.stranger.as_ref().map(|stranger| &stranger.master).or(self.known.as_ref());
+        let master = self.unverified.as_ref().map(|unverified| &unverified.master).or(self.known.as_ref());
         master.map(|master| &master.replicas)
     }
 
     /// Returns how many replicas must confirm a write, as of the latest reply.
     ///
-    /// A stranger needs one more than it has: the one that may have replaced it.
+    /// An unverified master needs one more than it has: the one that may have replaced it.
     pub(super) fn required(&self) -> usize {
-        self.replicas().map_or(0, ReplicaSet::required) + usize::from(self.stranger.is_some())
+        self.replicas().map_or(0, ReplicaSet::required) + usize::from(self.unverified.is_some())
     }
 
     /// Counts the replicas that have a write, given the latest reply and the `WAIT` before it.

@@ -20,12 +20,12 @@ use tokio::time::Instant;
 ///
 /// Writers wait for it, so it catches up after each write. The next write shows that it is still slow
 /// only after [`MAX_LAG`](crate::connection::master_info::MAX_LAG), so this must be longer.
-const SHORTEST_PROBATION: Duration = Duration::from_secs(3);
+const MIN_PROBATION: Duration = Duration::from_secs(3);
 
 /// The same while another member protects the writes. It doubles with each relapse, because each one pauses
 /// them. Without another member, so long a time would leave them unprotected.
 const FIRST_PROBATION: Duration = Duration::from_secs(10);
-const LONGEST_PROBATION: Duration = Duration::from_mins(5);
+const MAX_PROBATION: Duration = Duration::from_mins(5);
 
 /// A replica's losses are forgotten once it has been healthy, or gone, for this long.
 const MEMORY: Duration = Duration::from_mins(10);
@@ -55,7 +55,7 @@ pub(super) struct Listing {
     pub(super) is_following: bool,
 }
 
-/// What the rest of the deployment means for one replica.
+/// The facts about the rest of the deployment that decide about one replica.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Surroundings {
     /// Whether another replica is in sync and keeps up.
@@ -227,10 +227,10 @@ impl Replica {
 
     fn probation(&self) -> Duration {
         if !self.surroundings.has_other_member {
-            return SHORTEST_PROBATION;
+            return MIN_PROBATION;
         }
         let doublings = self.losses.saturating_sub(1);
-        FIRST_PROBATION.saturating_mul(2_u32.saturating_pow(doublings)).min(LONGEST_PROBATION)
+        FIRST_PROBATION.saturating_mul(2_u32.saturating_pow(doublings)).min(MAX_PROBATION)
     }
 
     /// Returns whether writes must wait for it although it is not in sync.

@@ -13,7 +13,7 @@ use crate::connection::witness::Witness;
 use crate::error::CommandError;
 use crate::values::text;
 
-/// What the polling task keeps from one step of a doubt to the next.
+/// The state that the polling task keeps from one step of a doubt to the next.
 #[derive(Debug, Default)]
 pub(crate) enum Inquiry {
     #[default]

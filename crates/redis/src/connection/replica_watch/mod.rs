@@ -49,7 +49,7 @@ pub(super) enum Reason {
     Announced(ReplicatedMaster, Instant),
 }
 
-/// What a pipeline on the rounds' connection is for.
+/// The purpose of a pipeline on the rounds' connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Purpose {
     Poll,
@@ -316,11 +316,11 @@ impl ReplicaWatch {
         let wait = wait_count.map(|confirmed| WaitCount { asked: status.asked, confirmed });
         let report =
             Report { info, process: &process, wait, sent_at: status.sent_at, received_at: Instant::now() };
-        let was_at_stranger = state.in_sync.is_at_stranger();
+        let was_unverified = state.in_sync.is_unverified();
         for (replica, transition) in state.in_sync.observe(&report) {
             log_transition(connection, &replica, transition);
         }
-        if state.in_sync.is_at_stranger() && !was_at_stranger {
+        if state.in_sync.is_unverified() && !was_unverified {
             let master = connection.target();
             tracing::warn!(%master, "redis master has restarted or may have been replaced; writes wait");
         }

@@ -1,4 +1,4 @@
-//! What a coordinator tells clients and operators about the replicas of a master.
+//! Describes a master's replicas to a coordinator's clients and operators.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +20,7 @@ impl State {
     /// Compares a coordinator's master, which has just sent `info`, with its predecessor.
     pub(super) fn look_for_lost_writes(&mut self, info: &MasterInfo<'_>, connection: &Connection) {
         let Some(Reason::Discovery { minimum }) = self.reason else { return };
-        let Some(replicas) = self.in_sync.replicas().filter(|_| !self.in_sync.is_at_stranger()) else {
+        let Some(replicas) = self.in_sync.replicas().filter(|_| !self.in_sync.is_unverified()) else {
             return;
         };
         let of_minimum =
@@ -44,7 +44,7 @@ impl State {
         let Some(replicas) = self.in_sync.replicas() else { return Vec::new() };
         let slow_replicas = replicas.too_slow();
         let mut risks = Vec::new();
-        if self.in_sync.is_at_stranger() {
+        if self.in_sync.is_unverified() {
             risks.push(ReplicaRisk::Unverified);
         } else if replicas.lacks_offsets() && !slow_replicas.is_empty() {
             risks.push(ReplicaRisk::NeverConfirmed);

@@ -202,7 +202,7 @@ mod long {
     fn each_missing_rule_loses_writes() {
         use Mistake::*;
         for mistake in [
-            TrustsStrangers,
+            TrustsAnyNewMaster,
             IgnoresUptime,
             IgnoresAnnouncement,
             OpensNoFreshConnections,

@@ -72,7 +72,7 @@ pub(super) struct Event {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Mistake {
     /// Any new replication ID empties the set.
-    TrustsStrangers,
+    TrustsAnyNewMaster,
     /// A master that restarts from its snapshot passes for a promoted replica.
     IgnoresUptime,
     /// A process that starts ignores an announcement for another master than its own.

@@ -208,7 +208,7 @@ impl Process {
         let report =
             Report { info: &info, process: &connection.process, wait, sent_at: now, received_at: now };
         in_sync.observe(&report);
-        if in_sync.is_at_stranger() && world.makes(Mistake::TrustsStrangers) {
+        if in_sync.is_unverified() && world.makes(Mistake::TrustsAnyNewMaster) {
             *in_sync = InSyncReplicas::default();
             in_sync.observe(&report);
         }

@@ -14,7 +14,7 @@ pub(super) struct Entry {
     at_ms: u64,
 }
 
-/// What a master knows about a connected replica.
+/// A master's record of a connected replica.
 #[derive(Clone, Copy, Debug)]
 struct Link {
     copied_at_ms: u64,

@@ -1,4 +1,4 @@
-//! Injects the faults, and models whoever fails over: the sentinels, a cluster's masters or a provider.
+//! Injects the faults, and models the failovers of the sentinels, a cluster or a provider.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -38,7 +38,7 @@ pub(super) struct World {
     pub(super) plan: Plan,
     pub(super) servers: Servers,
     pub(super) now_ms: u64,
-    /// The master that clients are told to use.
+    /// The master to which clients are sent.
     pub(super) named: usize,
     pub(super) promotions: Vec<Promotion>,
     start: Instant,
