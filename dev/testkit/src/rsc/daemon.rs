@@ -118,10 +118,8 @@ impl DaemonBuilder {
                 command.arg("--config").arg(path)
             }
         };
-        // The previous release does not know the setting. A test can override it with `set`.
-        if self.program == rsc_path() {
-            command.env(config_variable("redis", "allow-data-loss"), "true");
-        }
+        // A test can override this with `set`.
+        command.env(config_variable("redis", "allow-data-loss"), "true");
         let child = command
             .args(&self.arguments)
             .env("RSC_TELEMETRY__LOG_FILTER", "info,rsc=debug")
