@@ -66,6 +66,25 @@ async fn locked_refused_or_repeated_row_delays_only_itself() {
 }
 
 #[tokio::test]
+async fn refused_row_is_named_and_not_tried_in_every_round() {
+    let fixture = Fixture::start().await;
+    // A sequence keeps its value when the statement fails.
+    let refusal = "CREATE SEQUENCE refusals; GRANT USAGE ON SEQUENCE refusals TO PUBLIC;
+        ALTER TABLE outbox ADD CONSTRAINT own CHECK (CASE data WHEN '1' THEN nextval('refusals') < 0 ELSE true END);";
+    fixture.postgres.execute(&[refusal, &schedule("a", 1, -1)].concat()).await;
+    let relay = fixture.relay().await;
+    relay.wait_for_log("a due row cannot enter the outbox yet").await;
+    let refusals = async || fixture.postgres.number("SELECT last_value FROM refusals").await;
+    let in_first_round = refusals().await;
+
+    fixture.postgres.execute(&schedule("a", 2, -1)).await;
+    wait_until("a later round has moved the next row", async || fixture.published("a") == [2]).await;
+
+    assert_eq!(refusals().await, in_first_round);
+    assert!(relay.log().contains("event_id=00000000-0000-0000-0000-000000000001"), "{}", relay.log());
+}
+
+#[tokio::test]
 async fn lock_on_the_scheduled_table_does_not_delay_the_outbox() {
     let fixture = Fixture::start().await;
     let relay = fixture.relay().await;

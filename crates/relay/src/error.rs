@@ -197,8 +197,8 @@ fn hint(code: &SqlState) -> Option<String> {
         SqlState::INSUFFICIENT_PRIVILEGE => Some(PRIVILEGES.to_owned()),
         SqlState::UNDEFINED_COLUMN | SqlState::UNDEFINED_FUNCTION | SqlState::DATATYPE_MISMATCH => {
             Some(format!(
-                "give the tables the columns and types that `rsc relay --print-schema` shows, whose SQL also \
-             upgrades them; {PRIVILEGES}"
+                "if the tables are from an earlier release, apply the SQL from `rsc relay --print-schema`, and \
+                 otherwise give them the columns and types that it shows; {PRIVILEGES}"
             ))
         }
         _ => None,

@@ -1,9 +1,11 @@
 //! The tables of one stream in PostgreSQL.
 
 use std::cell::{Cell, RefCell};
-use std::time::SystemTime;
+use std::collections::HashMap;
+use std::time::{Duration, SystemTime};
 
 use rsc_protocol::outbox::Marks;
+use tokio::time::Instant;
 use tokio_postgres::Row;
 use uuid::Uuid;
 
@@ -16,7 +18,9 @@ use crate::storage::{Batch, Lease, Restored, SentRow, Tables};
 use crate::warnings::WarningLimit;
 
 /// The most due rows that one round skips because the outbox refuses them. The others then wait too.
-const MAX_REFUSED_ROWS: i64 = 100;
+const MAX_REFUSED_ROWS: usize = 100;
+/// How long a refused row is left alone. Each attempt writes several errors to the server's log.
+const REFUSED_ROW_PAUSE: Duration = Duration::from_secs(5);
 
 /// The connections that the streams of a process share.
 #[derive(Clone)]
@@ -41,6 +45,8 @@ pub(crate) struct Outbox {
     read_bytes: i64,
     /// Follows how many rows fit into `read_bytes`, because the server visits all rows up to this limit.
     walk_rows: Cell<i64>,
+    /// When a constraint or a trigger has last refused a due row, by its event ID.
+    refused_rows: RefCell<HashMap<Uuid, Instant>>,
     refusal_warnings: RefCell<WarningLimit>,
 }
 
@@ -53,6 +59,7 @@ impl Outbox {
             shared: shared.clone(),
             read_bytes: i64::try_from(read_bytes).unwrap_or(i64::MAX),
             walk_rows: Cell::new(WALK_ROWS),
+            refused_rows: RefCell::default(),
             refusal_warnings: RefCell::default(),
         }
     }
@@ -74,28 +81,42 @@ impl Outbox {
 
     /// Moves the due rows of one table, except for those that the outbox refuses.
     async fn move_due_rows(&self, chore: &Chore) -> Result<bool, DatabaseError> {
-        if self.shared.upkeep.query(&chore.look, &[&self.stream]).await?.is_empty() {
+        let upkeep = &self.shared.upkeep;
+        let first_due = async |skipped: &Vec<Uuid>| {
+            first_value(&upkeep.query(&chore.look, &[&self.stream, skipped]).await?)
+        };
+        self.refused_rows.borrow_mut().retain(|_, refused_at| refused_at.elapsed() < REFUSED_ROW_PAUSE);
+        let mut skipped: Vec<Uuid> = self.refused_rows.borrow().keys().copied().collect();
+        if first_due(&skipped).await?.is_none() {
             return Ok(false);
         }
         let mut has_moved = false;
-        let mut refused = 0;
         loop {
             let chunk = shrinking_chunk(async |limit| {
-                let rows = self.shared.upkeep.query(&chore.work, &[&self.stream, &refused, &limit]).await?;
+                let rows = upkeep.query(&chore.work, &[&self.stream, &skipped, &limit]).await?;
                 let count: i64 = first_value(&rows)?.unwrap_or(0);
                 Ok((count, limit))
             });
             match chunk.await {
                 Ok((count, limit)) if count < limit => return Ok(has_moved || count > 0),
                 Ok(_) => has_moved = true,
-                Err(error) if error.is_caused_by_row() && refused < MAX_REFUSED_ROWS => {
-                    if self.refusal_warnings.borrow_mut().allows() {
-                        tracing::warn!(stream = self.stream, %error, "a due row cannot enter the outbox yet");
-                    }
-                    refused += 1;
+                Err(error) if error.is_caused_by_row() && skipped.len() < MAX_REFUSED_ROWS => {
+                    let Some(event_id) = first_due(&skipped).await? else { return Ok(has_moved) };
+                    self.note_refusal(event_id, &error);
+                    skipped.push(event_id);
                 }
                 Err(error) => return Err(error),
             }
+        }
+    }
+
+    fn note_refusal(&self, event_id: Uuid, error: &DatabaseError) {
+        if self.refusal_warnings.borrow_mut().allows() {
+            tracing::warn!(stream = self.stream, %event_id, %error, "a due row cannot enter the outbox yet");
+        }
+        // A lock may be that of the whole table. After a pause, later rows would then pass this one.
+        if !error.is_lock_timeout() {
+            self.refused_rows.borrow_mut().insert(event_id, Instant::now());
         }
     }
 }

@@ -326,28 +326,34 @@ impl TableNames {
         Chore { look: for_stream(look, &[Type::TIMESTAMPTZ]), work: for_stream(work, &[Type::TIMESTAMPTZ]) }
     }
 
-    /// The work takes how many due rows of `source` to skip, and the limit. It returns how many it has moved.
+    /// Both statements take the event IDs to skip. The look returns that of the first row to move. The work also
+    /// takes the limit, and returns how many rows it has moved.
     fn move_due(&self, source: &str, is_due: &str, order: &str) -> Chore {
         let outbox = &self.outbox;
         let is_due = format!("stream = $1 AND {is_due}");
         let turn = self.take_turn("move");
-        let rows = format!(
-            "SELECT place FROM (
-                 SELECT ctid AS place FROM {source} AS source
-                 WHERE {is_due} AND {turn}
-                     AND (SELECT 1 FROM {outbox} WHERE event_id = source.event_id) IS NULL
-                 ORDER BY {order} OFFSET $2 LIMIT (SELECT $3) FOR UPDATE SKIP LOCKED
-             ) AS locked LIMIT {CHUNK_ROWS}"
-        );
-        let due = delete_chunk(source, &rows, &is_due);
-        let text = format!(
+        let first_due = |limit: &str| {
+            format!(
+                "SELECT * FROM (
+                     SELECT ctid AS place, event_id FROM {source} AS source
+                     WHERE {is_due} AND {turn} AND (event_id <> ALL((SELECT $2)::uuid[])) IS TRUE
+                         AND (SELECT 1 FROM {outbox} WHERE event_id = source.event_id) IS NULL
+                     ORDER BY {order} LIMIT (SELECT {limit}) FOR UPDATE SKIP LOCKED
+                 ) AS locked LIMIT {CHUNK_ROWS}"
+            )
+        };
+        let due = delete_chunk(source, &first_due("$3"), &is_due);
+        let work = format!(
             "WITH due AS ({due} RETURNING *), moved AS (
                  INSERT INTO {outbox} ({EVENT_COLUMNS}) SELECT {EVENT_COLUMNS} FROM due ORDER BY {order}
              )
              SELECT count(*) FROM due"
         );
-        let look = format!("SELECT FROM {source} WHERE {is_due} ORDER BY {order} LIMIT (SELECT 1)");
-        Chore { look: for_stream(look, &[]), work: for_stream(text, &[Type::INT8, Type::INT8]) }
+        let look = format!("SELECT event_id FROM ({}) AS first_due", first_due("1"));
+        Chore {
+            look: for_stream(look, &[Type::UUID_ARRAY]),
+            work: for_stream(work, &[Type::UUID_ARRAY, Type::INT8]),
+        }
     }
 
     /// Returns a condition that is false while another relay does this `job` for the stream. It also makes the
