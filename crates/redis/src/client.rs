@@ -145,6 +145,16 @@ impl RedisClient {
             && self.cached_owner(key).is_none_or(|node| node.waits_for_replicas(policy))
     }
 
+    /// Waits for the last moment at which a [replicated](Self::send_replicated) write to `key` joins the next
+    /// round, if one has just ended. That takes about a millisecond at most.
+    ///
+    /// A caller that collects writes into batches should form its next one then.
+    pub async fn end_of_pause(&self, key: &str) {
+        if let Some(node) = self.cached_owner(key) {
+            node.end_of_pause().await;
+        }
+    }
+
     /// Returns whether the master of `key` is among the [`Self::replicated_masters`], or is unknown.
     pub fn is_replicated(&self, key: &str, policy: &ReplicaPolicy) -> bool {
         *policy != ReplicaPolicy::Never && self.cached_owner(key).is_none_or(|node| node.is_announced(policy))

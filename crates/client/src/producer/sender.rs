@@ -58,6 +58,12 @@ pub(super) async fn run(
     };
     let mut inputs = Vec::new();
     let mut in_flight = FuturesUnordered::new();
+    // A shard's next batch is formed as late as possible, so that the callers of its last one can join it.
+    let mut pausing = FuturesUnordered::new();
+    let after_pause = async |(shard, event): (u32, ProducerEvent)| {
+        redis.end_of_pause(&shard_key(&shared.stream, shard)).await;
+        event
+    };
     let mut timer = pin!(sleep(Duration::ZERO));
     let mut permission_checks = pin!(async {
         startup::wait_until_usable(&shared, &redis).await;
@@ -68,7 +74,8 @@ pub(super) async fn run(
     while is_open || !sender.calls.is_empty() {
         let mut has_fired = false;
         tokio::select! {
-            Some(reply) = in_flight.next() => sender.on_reply(reply),
+            Some(reply) = in_flight.next() => pausing.push(after_pause(sender.on_reply(reply))),
+            Some(event) = pausing.next() => sender.events.push(event),
             input = inbox.recv(), if is_open => {
                 is_open = input.is_some();
                 inputs.extend(input);
@@ -82,7 +89,10 @@ pub(super) async fn run(
         }
         // Take everything else that is ready, so that it shares the next batches.
         while let Some(Some(reply)) = in_flight.next().now_or_never() {
-            sender.on_reply(reply);
+            pausing.push(after_pause(sender.on_reply(reply)));
+        }
+        while let Some(Some(event)) = pausing.next().now_or_never() {
+            sender.events.push(event);
         }
         inputs.extend(std::iter::from_fn(|| inbox.try_recv().ok()).take(MAX_INPUTS));
         let mut submissions = Vec::with_capacity(inputs.len());
@@ -209,7 +219,11 @@ impl Sender<'_> {
         self.requests.push((request, self.receipts.take(self.shared, batch.shard)));
     }
 
-    fn on_reply(&mut self, Reply { shard, mut publish_ids, outcomes, stop, timed_out, receipt }: Reply) {
+    /// Records the outcomes of a batch. Returns its shard, and the event that lets the next batch start there.
+    fn on_reply(
+        &mut self,
+        Reply { shard, mut publish_ids, outcomes, stop, timed_out, receipt }: Reply,
+    ) -> (u32, ProducerEvent) {
         self.receipts.put_back(shard, receipt);
         let only_raises_fence = publish_ids.is_empty();
         let mut unsent = publish_ids.split_off(outcomes.len());
@@ -238,7 +252,7 @@ impl Sender<'_> {
                 BatchOutcome::Failed
             }
         };
-        self.events.push(ProducerEvent::Replied { shard, unsent, outcome });
+        (shard, ProducerEvent::Replied { shard, unsent, outcome })
     }
 
     fn error(&self, reason: RouteError) -> PublishError {

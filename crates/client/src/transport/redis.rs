@@ -182,6 +182,11 @@ impl Redis {
         self.client.expect_claim(claim);
     }
 
+    /// See [`RedisClient::end_of_pause`].
+    pub(crate) async fn end_of_pause(&self, key: &str) {
+        self.client.end_of_pause(key).await;
+    }
+
     pub(crate) fn is_cluster(&self) -> bool {
         matches!(*self.client, RedisClient::Cluster(_))
     }

@@ -112,6 +112,11 @@ impl Node {
         self.rounds.engage(policy, &OnlyMaster)
     }
 
+    /// See [`RedisClient::end_of_pause`](crate::RedisClient::end_of_pause).
+    pub(crate) async fn end_of_pause(&self) {
+        self.rounds.end_of_pause().await;
+    }
+
     /// Describes this master, which owns `slot`, for clients. `None` if they need not watch it.
     pub(crate) fn announcement(&self, policy: &ReplicaPolicy, slot: u16) -> Option<ReplicatedMaster> {
         self.rounds.engage(policy, &OnlyMaster);

@@ -9,6 +9,9 @@
 //! Before Redis 7.2, a later `WAIT` also waits for everything that other clients have written since, so
 //! the replicas' offsets in `INFO` confirm such a write too.
 //!
+//! A caller that was just answered usually has its next write ready a moment later. A round that started at
+//! once would make that write wait for two, so a shared round is followed by a short [pause](Rounds::pause).
+//!
 //! A write needs every [in-sync replica](super::in_sync), and at least the minimum of its policy.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -17,8 +20,9 @@ use std::time::{Duration, SystemTime};
 
 use parking_lot::Mutex;
 use redis::{Cmd, Value};
-use tokio::sync::oneshot;
-use tokio::time::{Instant, timeout_at};
+use tokio::sync::{oneshot, watch};
+use tokio::task::yield_now;
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::master_info::{MasterInfo, Position};
 use super::reconnect::{Connection, Deadlines, Reply};
@@ -32,6 +36,9 @@ const REFRESH_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How long a caller whose time is up waits for the last round, which tells it what was missing.
 const LAST_ROUND_GRACE: Duration = Duration::from_millis(200);
+
+/// A shorter round does not wait for other threads, because the timer's next tick can be a millisecond away.
+const MIN_ROUND_FOR_TIMER: Duration = Duration::from_millis(4);
 
 /// The result of [`send_replicated`](crate::RedisClient::send_replicated).
 #[derive(Debug)]
@@ -76,6 +83,8 @@ pub(crate) struct Rounds {
     pub(super) watch: ReplicaWatch,
     /// The number of responsive replicas after the last round. Before the first, enough are assumed.
     responsive_replicas: AtomicUsize,
+    /// True while a pause waits for other threads.
+    is_pausing: watch::Sender<bool>,
 }
 
 #[derive(Debug, Default)]
@@ -87,12 +96,13 @@ struct Queue {
 }
 
 /// Lets the next request start another sending task if this one panics.
-struct SenderGuard<'a>(&'a Mutex<Queue>);
+struct SenderGuard<'a>(&'a Rounds);
 
 impl Drop for SenderGuard<'_> {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            self.0.lock().has_sender = false;
+            self.0.queue.lock().has_sender = false;
+            self.0.is_pausing.send_replace(false);
         }
     }
 }
@@ -217,7 +227,13 @@ impl Rounds {
     pub(super) fn new(connection: Connection, witness: Witness) -> Self {
         let connection = Arc::new(connection);
         let watch = ReplicaWatch::new(witness);
-        Rounds { connection, queue: Mutex::default(), watch, responsive_replicas: usize::MAX.into() }
+        Rounds {
+            connection,
+            queue: Mutex::default(),
+            watch,
+            responsive_replicas: usize::MAX.into(),
+            is_pausing: watch::Sender::new(false),
+        }
     }
 
     /// Starts to watch the master if `policy` asks for that, and returns whether its writes need a round.
@@ -297,7 +313,7 @@ impl Rounds {
     }
 
     async fn send_rounds(self: Arc<Self>) {
-        let _guard = SenderGuard(&self.queue);
+        let _guard = SenderGuard(&self);
         let mut waiting = Vec::new();
         while let Some(deadline) = self.latest_deadline(&waiting) {
             // Connect first, so that the requests are sent right after their deadlines are checked.
@@ -316,8 +332,32 @@ impl Rounds {
             if connected.is_err() {
                 waiting.drain(..).for_each(Written::finish);
             }
+            let callers = round.len();
+            let sent_at = Instant::now();
             waiting = self.send_round(round, waiting).await;
+            self.pause(callers, sent_at.elapsed()).await;
         }
+    }
+
+    /// Lets the `callers` of a round that has taken `round_time` queue their next writes.
+    async fn pause(&self, callers: usize, round_time: Duration) {
+        let is_shared = callers + self.queue.lock().requests.len() > 1;
+        if !is_shared {
+            return;
+        }
+        if round_time >= MIN_ROUND_FOR_TIMER {
+            self.is_pausing.send_replace(true);
+            sleep(Duration::from_micros(1)).await;
+            self.is_pausing.send_replace(false);
+        }
+        // This returns once the other tasks of this thread, such as a producer's, have nothing left to do.
+        yield_now().await;
+    }
+
+    /// Waits until the next round is about to take its requests, if the last one has just ended.
+    pub(super) async fn end_of_pause(&self) {
+        // The sender lives as long as `self`.
+        drop(self.is_pausing.subscribe().wait_for(|is_pausing| !is_pausing).await);
     }
 
     /// Connects, and finds out which replicas a round on this connection needs.
