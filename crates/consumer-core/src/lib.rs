@@ -64,7 +64,7 @@ pub use self::interface::event::{CallKind, Event, FailureKind, Obstacle, Outcome
 pub use self::interface::notice::{Consequence, FailedAttempt, FailedRequest, HandlerOutcome, Notice, Work};
 pub use self::interface::request::{
     Answer, DeadLetter, KeyPages, OwnerCheck, OwnerStep, ReadCheck, RecordResult, RecordUpdate, Reply,
-    Request, WaitEnd,
+    Request, SizeLimit, WaitEnd,
 };
 pub use self::model::entry::{Entry, FIELD_OVERHEAD, Field, PendingEntry};
 pub use self::model::ids::{CallId, ConsumerId, RequestId, SessionId, Ticket};

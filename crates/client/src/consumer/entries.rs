@@ -44,6 +44,13 @@ pub(crate) fn parse_streams(reply: Value) -> Result<Vec<(String, Vec<Entry>)>, R
     sequence(reply)?.into_iter().map(stream).collect()
 }
 
+/// Parses the reply of `read_limited.lua` into its entries, and whether the shard may have more.
+pub(crate) fn parse_limited_read(reply: Value) -> Result<(Vec<Entry>, bool), RedisClientError> {
+    let [entries, has_unread]: [Value; 2] =
+        sequence(reply)?.try_into().map_err(|_| unexpected("expected entries and a flag"))?;
+    Ok((parse_entries(entries)?, integer(&has_unread)? == 1))
+}
+
 /// Parses an `XCLAIM` or `XRANGE` reply, skipping deleted entries.
 pub(crate) fn parse_entries(reply: Value) -> Result<Vec<Entry>, RedisClientError> {
     let values = sequence(reply)?;

@@ -36,7 +36,7 @@ pub enum Request {
     AsOwner(OwnerCheck, OwnerStep),
 
     /// Reads new messages, then the first pending ID after `known_up_to`, then the fence's owner. `Read`.
-    Read { count: usize, known_up_to: EntryId },
+    Read { count: usize, limit: Option<SizeLimit>, known_up_to: EntryId },
     /// Reads the group's last delivered ID. `Cursor`.
     ReadCursor,
     /// Waits for a message after `after`, without taking it. `WaitEnded`.
@@ -133,6 +133,15 @@ pub struct RecordUpdate {
 pub struct RecordResult {
     pub acknowledge: Vec<EntryId>,
     pub store_attempts: Vec<(EntryId, StoredAttempts)>,
+}
+
+/// Ends a read early if its messages are larger than expected.
+#[derive(Clone, Copy, Debug)]
+pub struct SizeLimit {
+    /// No step follows once the names and values of the fields have this size.
+    pub bytes: usize,
+    /// The messages that are read between two checks.
+    pub step: usize,
 }
 
 /// The reply to a [`Request`].

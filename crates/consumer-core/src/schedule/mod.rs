@@ -10,6 +10,7 @@
 //! | [`scheduler`] | Which key a free handler gets. Start reading here |
 //! | [`running`] | How many retries, and how many calls of one tenant, may run |
 //! | [`shard`] | How much a shard reads, and when it acknowledges |
+//! | [`pace`] | How many messages keep the handlers working over a network |
 //! | [`buffer`] | Which keys are ready, and which messages are parked |
 //! | [`key_queue`], [`retained_call`] | What becomes of a key's messages |
 //! | [`batch`] | Which messages may run together |
@@ -30,6 +31,7 @@ mod history;
 mod key_queue;
 mod lane;
 mod ledger;
+mod pace;
 mod queue_state;
 mod retained_call;
 mod round_robin;
@@ -45,6 +47,7 @@ mod waiting_line;
 pub(crate) use self::buffer::{FetchPlan, PageChange, QueueId};
 pub(crate) use self::gate::{OverdueKeys, RetainedMessages};
 pub(crate) use self::history::{HARMED_AFTER, Harm, Verdict};
+pub(crate) use self::pace::RoundTrip;
 pub(crate) use self::retained_call::CallResult;
 pub(crate) use self::running::StartedBatch;
 pub(crate) use self::scheduler::{ReadPlan, Scheduler, Taken};

@@ -57,6 +57,8 @@ impl Taken {
 pub(crate) struct ReadPlan {
     /// How many messages it may read or claim.
     pub(crate) messages: usize,
+    /// How many of them a read must bring, so that the handlers do not wait for the network.
+    pub(crate) demand: usize,
     /// The expected size of each, in bytes.
     pub(crate) message_size: usize,
     /// The bytes that the shard may buffer.
@@ -270,6 +272,7 @@ impl Scheduler {
         let shard = self.shard(id);
         ReadPlan {
             messages: shard.room_to_read(has_idle_handlers),
+            demand: shard.demand_per_read(),
             message_size: shard.message_size,
             share: shard.buffer.ledger.share,
             only_sweeps: !self.may_read(shard),
@@ -512,7 +515,7 @@ impl Scheduler {
         self.lanes[lane].note_message_time(slot.tenant, handler_time);
         let settlement = Settlement { slot, disposition, handler_time };
         self.update(key.shard, |shard| {
-            shard.settle(key.queue, settlement, now);
+            shard.settle(key.queue, settlement, call.elapsed(now), now);
             shard.expect_more(call.lane, now);
         });
         if let Some(call) = self.calls.settle_message(call) {

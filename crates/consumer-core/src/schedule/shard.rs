@@ -13,8 +13,9 @@ use super::gate::{Gate, OverdueKeys};
 use super::key_queue::Settlement;
 use super::lane::{Lane, PerLane};
 use super::ledger::Room;
+use super::pace::Pace;
 use super::retained_call::RetainedCall;
-use super::slot::{Pool, Slot, StoredCount};
+use super::slot::{Disposition, Pool, Slot, StoredCount};
 use super::waiting_line::WaitingLine;
 use crate::model::entry::Entry;
 use crate::model::settings::{Order, Settings};
@@ -28,6 +29,9 @@ const MIN_SHRINK_CAPACITY: usize = 1 << 16;
 const SEARCH_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a read or fetch is expected, before Redis is assumed to have stalled.
 const REPLY_WAIT: Duration = Duration::from_millis(500);
+/// A window that has grown may fill one part in this many of the shard's share. Large messages fill a round
+/// trip without it.
+const SHARE_PER_GROWN_WINDOW: usize = 8;
 
 /// How far the application has come in a shard.
 #[derive(Clone, Copy, Debug, Default)]
@@ -61,6 +65,7 @@ pub(crate) struct Shard {
     running_suspect: Option<EntryId>,
     /// The size of recent messages, in bytes. It rises immediately and falls gradually.
     pub(super) message_size: usize,
+    pace: Pace,
     /// Until these times, the next read or fetch is expected to bring a lane more messages.
     expected_until: PerLane<Duration>,
     /// The time of the next search for long calls.
@@ -89,6 +94,7 @@ impl Shard {
             has_suspect_turn: false,
             running_suspect: None,
             message_size: INITIAL_MESSAGE_SIZE,
+            pace: Pace::default(),
             expected_until: PerLane::default(),
             search_at: Duration::ZERO,
         }
@@ -112,9 +118,36 @@ impl Shard {
         }
     }
 
+    /// Notes the consumer's [round trip](super::RoundTrip).
+    pub(crate) fn set_round_trip(&mut self, round_trip: Duration, now: Duration) {
+        self.pace.set_round_trip(round_trip, now);
+        self.resize_window();
+    }
+
+    /// Returns the [demand](super::pace), as far as the settings and the memory allow it.
+    fn demand(&self) -> usize {
+        let fitting = self.buffer.ledger.share / SHARE_PER_GROWN_WINDOW / self.message_size;
+        self.pace.demand().min(fitting).min(self.settings.max_buffered)
+    }
+
+    fn resize_window(&mut self) {
+        self.buffer.ledger.max_window = self.settings.read_ahead.max(self.demand());
+    }
+
+    /// Returns how many messages the shard normally has in flight: `read_ahead`, or the demand if that is higher.
+    pub(crate) fn window(&self) -> usize {
+        self.buffer.ledger.max_window
+    }
+
+    /// Returns how many messages a read must bring to meet the demand.
+    pub(super) fn demand_per_read(&self) -> usize {
+        if self.buffer.has_unread() { self.demand() / 2 } else { 0 }
+    }
+
     /// Returns how many messages may be read.
     pub(super) fn room_to_read(&self, has_idle_handlers: bool) -> usize {
-        let Settings { read_ahead, max_buffered, .. } = *self.settings;
+        let read_ahead = self.window();
+        let max_buffered = self.settings.max_buffered;
         let buffered =
             self.in_flight().saturating_sub(self.progress.running + self.buffer.ledger.window_messages());
         let acks_keep_up = self.finished.len() <= read_ahead / 2;
@@ -144,6 +177,7 @@ impl Shard {
     pub(crate) fn push(&mut self, slots: Vec<Slot>) {
         if let Some(largest) = slots.iter().map(|slot| slot.entry.size).max() {
             self.message_size = largest.max(self.message_size / 8);
+            self.resize_window();
         }
         for slot in slots {
             let entry = Arc::clone(&slot.entry);
@@ -194,7 +228,7 @@ impl Shard {
     /// See [`Scheduler::plan_fetch`](super::Scheduler::plan_fetch).
     pub(super) fn plan_fetch(&mut self, max: usize, has_room_for_large_retry: bool) -> FetchPlan {
         // Handlers must not get far ahead of the acknowledgements.
-        let max = if self.finished.len() > self.settings.read_ahead { 0 } else { max };
+        let max = if self.finished.len() > self.window() { 0 } else { max.min(self.window()) };
         self.buffer.plan_fetch(max, has_room_for_large_retry)
     }
 
@@ -233,8 +267,18 @@ impl Shard {
         })
     }
 
-    /// Applies the result for a message from [`Self::take`].
-    pub(super) fn settle(&mut self, queue_id: QueueId, settlement: Settlement, now: Duration) {
+    /// Applies the result for a message from [`Self::take`], whose call has taken `call_time`.
+    pub(super) fn settle(
+        &mut self,
+        queue_id: QueueId,
+        settlement: Settlement,
+        call_time: Duration,
+        now: Duration,
+    ) {
+        if matches!(settlement.disposition, Disposition::Ack) {
+            self.pace.count(call_time, now);
+            self.resize_window();
+        }
         self.progress.running -= 1;
         let is_suspect = self.running_suspect.take_if(|id| *id == settlement.slot.entry.position).is_some();
         // A suspect whose receiver was cancelled keeps its turn, because Redis has it as running.

@@ -26,7 +26,7 @@ const LINGER: Duration = Duration::from_millis(10);
 pub(super) struct Fetcher {
     state: State,
     backoff: Backoff,
-    /// The usual size of a fetch. It is halved after a lost reply, which may have been too large to arrive
+    /// Keeps a fetch below the shard's window after a lost reply, which may have been too large to arrive
     /// within the timeout.
     max_messages: usize,
 }
@@ -43,8 +43,8 @@ enum State {
 }
 
 impl Fetcher {
-    pub(super) fn new(context: &Context<'_>) -> Self {
-        Fetcher { state: State::Idle, backoff: REQUEST_BACKOFF, max_messages: context.settings().read_ahead }
+    pub(super) fn new() -> Self {
+        Fetcher { state: State::Idle, backoff: REQUEST_BACKOFF, max_messages: usize::MAX }
     }
 
     pub(super) fn is_idle(&self) -> bool {
@@ -124,7 +124,7 @@ impl Fetcher {
                         State::Idle
                     };
                     self.backoff.reset();
-                    self.max_messages = (self.max_messages * 2).min(context.settings().read_ahead);
+                    self.max_messages = self.max_messages.saturating_mul(2);
                 }
                 Err(failure) => self.recover(context, failure),
             },

@@ -149,7 +149,7 @@ impl Session {
         let tasks = Tasks {
             stage: SessionStage::Waiting,
             reader: Reader::new(&context),
-            fetcher: Fetcher::new(&context),
+            fetcher: Fetcher::new(),
             acks: Acknowledger::new(),
             reporter: Reporter::default(),
             skipper: Skipper::new(),

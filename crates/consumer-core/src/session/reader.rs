@@ -21,7 +21,7 @@ use super::takeover::Takeover;
 use super::{epochs, fence, skipper};
 use crate::interface::error::RequestError;
 use crate::interface::notice::{Notice, Work};
-use crate::interface::request::{Answer, READ_MARGIN, ReadCheck, Reply, Request, WaitEnd};
+use crate::interface::request::{Answer, READ_MARGIN, ReadCheck, Reply, Request, SizeLimit, WaitEnd};
 use crate::model::entry::{Entry, PendingEntry};
 use crate::model::ids::Task;
 use crate::model::lease::Phase;
@@ -34,6 +34,9 @@ use crate::shared::step::RECHECK_INTERVAL;
 /// An idle shard that is not being watched is polled at an interval that grows within this range.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// A read with a [`SizeLimit`] takes this many steps for the messages of a plain read. Redis has up to three
+/// copies of a step's messages, so large ones then take less memory than in a plain read.
+const STEPS_PER_PLAIN_READ: usize = 4;
 /// How often the reader looks for the reason why it may not read.
 const BLOCKED_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The minimum time between two warnings about the limit on parked messages.
@@ -110,6 +113,7 @@ enum State {
     /// `confirmed_count` is that of the fence before the read.
     Reading {
         confirmed_count: u64,
+        sent_at: Duration,
     },
     VerifyingEpochs(Vec<Slot>, Source),
     ReadingCursor,
@@ -379,7 +383,9 @@ impl Reader {
     }
 
     fn reserve_and_load(&mut self, context: &mut Context<'_>, load: Load, plan: &ReadPlan) {
-        let count = plan.messages.min(self.batch_size).min(context.consumer.budget.max_read_size());
+        let demand = if matches!(load, Load::New) { plan.demand } else { 0 };
+        let max_count = context.consumer.budget.max_read_size().max(demand);
+        let count = plan.messages.min(self.batch_size).min(max_count);
         // Shards that are idle or unreachable must not tie up the budget of the others.
         let max_bytes = if std::mem::take(&mut self.expects_messages) { usize::MAX } else { plan.share };
         self.load(context, load, count, max_bytes.min(count * plan.message_size));
@@ -407,8 +413,11 @@ impl Reader {
             }
             Load::New => {
                 let confirmed_count = context.session.fence.confirmed_count;
-                let request = Request::Read { count, known_up_to: self.known_up_to };
-                self.send(context, request, State::Reading { confirmed_count });
+                let plain_size = context.consumer.budget.max_read_size();
+                let limit = (count > plain_size)
+                    .then_some(SizeLimit { bytes, step: plain_size / STEPS_PER_PLAIN_READ });
+                let request = Request::Read { count, limit, known_up_to: self.known_up_to };
+                self.send(context, request, State::Reading { confirmed_count, sent_at: context.now });
             }
         }
     }
@@ -480,7 +489,8 @@ impl Reader {
                 Some(slots) => self.accept_claimed(context, slots, source),
                 None => self.state = State::Claiming(claim, source),
             },
-            (State::Reading { confirmed_count }, Ok(Reply::Read { entries, has_unread, check })) => {
+            (State::Reading { confirmed_count, sent_at }, Ok(Reply::Read { entries, has_unread, check })) => {
+                note_round_trip(context, sent_at, has_unread);
                 // After a failure, the messages just read are pending, so a scan claims them in order.
                 let check = check.inspect_err(|_| self.scan = Some(PendingScan::full()))?;
                 self.on_read(context, entries, &check, has_unread, confirmed_count);
@@ -675,9 +685,9 @@ impl Reader {
         }
     }
 
-    /// Raises the read size, up to the configured limit, after a reply with this many messages.
+    /// Raises the read size, up to the shard's window, after a reply with this many messages.
     fn grow_batch(&mut self, context: &Context<'_>, messages: usize) {
-        self.batch_size = self.batch_size.max(messages * self.growth).min(context.settings().read_ahead);
+        self.batch_size = self.batch_size.max(messages * self.growth).min(context.shard().window());
     }
 
     fn wait_for_new_messages(&mut self, context: &mut Context<'_>) {
@@ -739,6 +749,14 @@ impl Reader {
         let delay = context.consumer.random.spread(self.backoff.next_delay());
         self.state = State::BackingOff { until: context.now + delay };
     }
+}
+
+/// Notes the time of a read that has just been answered.
+fn note_round_trip(context: &mut Context<'_>, sent_at: Duration, has_unread: bool) {
+    let now = context.now;
+    let is_unloaded = !has_unread && context.consumer.budget.loads() <= 1;
+    let round_trip = context.consumer.round_trip.record(now.saturating_sub(sent_at), is_unloaded);
+    context.update_shard(|shard| shard.set_round_trip(round_trip, now));
 }
 
 /// Reports once that `concurrency` has no effect within a shard whose messages lack a key.

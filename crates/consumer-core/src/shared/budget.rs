@@ -44,11 +44,16 @@ impl Budget {
         }
     }
 
-    /// Returns the maximum number of messages per read.
+    /// Returns the most messages of a read that has no limit on its bytes.
     ///
     /// The size of the next messages is unknown, so a small budget needs small reads.
     pub(crate) fn max_read_size(&self) -> usize {
         (self.limit / LARGE_MESSAGE).max(MIN_READ_SIZE)
+    }
+
+    /// Returns the number of reads and fetches in progress.
+    pub(crate) fn loads(&self) -> usize {
+        self.reservations.len()
     }
 
     /// Returns the bytes in use while the buffers have `buffered` bytes.

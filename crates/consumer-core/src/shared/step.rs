@@ -17,7 +17,7 @@ use crate::interface::action::Action;
 use crate::model::ids::{ConsumerId, SessionId};
 use crate::model::lease::{Membership, SessionEnd};
 use crate::model::settings::Settings;
-use crate::schedule::{OverdueKeys, Scheduler};
+use crate::schedule::{OverdueKeys, RoundTrip, Scheduler};
 
 /// The interval for checking a condition that depends on the time in many ways, or on other sessions.
 pub(crate) const RECHECK_INTERVAL: Duration = Duration::from_millis(50);
@@ -33,6 +33,7 @@ pub(crate) struct Shared {
     pub(crate) coordinator_expiry: Duration,
     pub(crate) scheduler: Scheduler,
     pub(crate) budget: Budget,
+    pub(crate) round_trip: RoundTrip,
     pub(crate) idle_checks: IdleChecks,
     pub(crate) random: Jitter,
     pub(crate) sent_requests: u64,
@@ -67,6 +68,7 @@ impl Shared {
             coordinator_expiry: Duration::ZERO,
             scheduler: Scheduler::new(Arc::clone(&settings)),
             budget: Budget::new(settings.max_buffer_bytes),
+            round_trip: RoundTrip::default(),
             idle_checks: IdleChecks::default(),
             random: Jitter::new(&settings.consumer_name),
             sent_requests: 0,

@@ -38,6 +38,8 @@ pub struct Shard {
     pub lookups: usize,
     /// The requests that have loaded pending messages.
     pub claims: usize,
+    /// The most messages that a read has asked for without a limit on their size.
+    pub(crate) largest_plain_read: usize,
 }
 
 pub struct Pending {
@@ -94,7 +96,12 @@ impl Shard {
                 }
                 self.take_owner_step(step)
             }
-            Request::Read { count, .. } => self.read(*count, name, now),
+            Request::Read { count, limit, .. } => {
+                if limit.is_none() {
+                    self.largest_plain_read = self.largest_plain_read.max(*count);
+                }
+                self.read(*count, name, now)
+            }
             Request::ReadCursor => Reply::Cursor(Some(self.last_delivered)),
             Request::ListPending { after, last, min_idle, count } => {
                 let ids = self.pending.range((Bound::Excluded(after), Bound::Unbounded)).map(|(id, _)| id);

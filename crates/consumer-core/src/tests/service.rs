@@ -4,12 +4,14 @@
 //! | --- | --- |
 //! | `retries`, `crashes` | Test when a message is retried, and when it is dead-lettered |
 //! | `outages` | Tests how soon a consumer goes on after Redis has been unreachable |
+//! | `network` | Tests how many messages are in flight when Redis is far away |
 //! | `requests` | Tests the requests of operators beside deploys and handlers that hang |
 //! | `key_batches` | Tests batches per key through deploys, declines and failures |
 //! | `simulation` | Tests with thousands of keys |
 
 mod crashes;
 mod key_batches;
+mod network;
 mod outages;
 mod requests;
 mod retries;

@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use rsc_consumer_core::{
     Answer, Entry, KeyPages, OwnerCheck, OwnerStep, PendingEntry, ReadCheck, RecordUpdate, Reply, Request,
-    RequestError, RequestErrorKind, StoredAttempts, WaitEnd,
+    RequestError, RequestErrorKind, SizeLimit, StoredAttempts, WaitEnd,
 };
 use rsc_protocol::envelope;
 use rsc_protocol::key_list::KeyPage;
@@ -42,7 +42,9 @@ impl Streams {
         let Client { shard, group, .. } = *client;
         Ok(match request {
             Request::AsOwner(check, step) => self.as_owner(client, check, step)?,
-            Request::Read { count, known_up_to } => self.read_and_check(client, *count, *known_up_to)?,
+            &Request::Read { count, limit, known_up_to } => {
+                self.read_and_check(client, count, limit, known_up_to)?
+            }
             Request::ReadCursor => {
                 let stream = self.keys.get(&shard).ok_or_else(|| rejection("ERR no such key"))?;
                 Reply::Cursor(stream.groups.get(&group).map(|cursor| entry_id(cursor.delivered)))
@@ -119,15 +121,31 @@ impl Streams {
         }))
     }
 
-    fn read_and_check(&mut self, client: &Client, count: usize, known_up_to: EntryId) -> Answer {
-        let ids = self.read(client.shard, client.group, &client.name, count, client.now);
+    fn read_and_check(
+        &mut self,
+        client: &Client,
+        count: usize,
+        limit: Option<SizeLimit>,
+        known_up_to: EntryId,
+    ) -> Answer {
+        let SizeLimit { bytes: max_bytes, step } = limit.unwrap_or(SizeLimit { bytes: 0, step: count });
+        let mut entries: Vec<Entry> = Vec::new();
+        let has_unread = loop {
+            let wanted = step.min(count - entries.len());
+            let ids = self.read(client.shard, client.group, &client.name, wanted, client.now);
+            entries.extend(ids.iter().map(|id| self.entry(*id)));
+            let fields = entries.iter().flat_map(|entry| entry.envelope().chain(entry.fields()));
+            let bytes: usize = fields.map(|(name, value)| name.len() + value.len()).sum();
+            if ids.len() < wanted || entries.len() == count || bytes >= max_bytes {
+                break ids.len() == wanted;
+            }
+        };
         let mut pending = self.require_group(client)?.pending.keys().map(|id| entry_id(*id));
         let check = ReadCheck {
             first_pending: pending.find(|id| *id > known_up_to),
             owner: self.owner_field(client),
         };
-        let entries: Vec<_> = ids.into_iter().map(|id| self.entry(id)).collect();
-        Ok(Reply::Read { has_unread: entries.len() == count, entries, check: Ok(check) })
+        Ok(Reply::Read { has_unread, entries, check: Ok(check) })
     }
 
     /// Runs `read_requests.lua`.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use ::redis::{Arg, Cmd};
 use rsc_consumer_core::{
-    DeadLetter, FIELD_OVERHEAD, OwnerCheck, OwnerStep, RecordResult, RecordUpdate, StoredAttempts,
+    DeadLetter, FIELD_OVERHEAD, OwnerCheck, OwnerStep, RecordResult, RecordUpdate, SizeLimit, StoredAttempts,
 };
 use rsc_protocol::GroupKey;
 use rsc_protocol::envelope::{self, dead_letter};
@@ -65,6 +65,14 @@ impl Commands {
         let mut command = ::redis::cmd("XREADGROUP");
         command.arg("GROUP").arg(self.group.consumer_group()).arg(&self.consumer_name);
         command.arg("COUNT").arg(count).arg("STREAMS").arg(&self.shard).arg(after);
+        command
+    }
+
+    /// Builds a read of new messages that ends early at `limit`.
+    pub(super) fn read_limited(&self, count: usize, limit: SizeLimit) -> Cmd {
+        let mut command = ::redis::cmd("EVAL");
+        command.arg(&*scripts::READ_LIMITED).arg(1).arg(&self.shard).arg(self.group.consumer_group());
+        command.arg(&self.consumer_name).arg(count).arg(limit.step).arg(limit.bytes);
         command
     }
 

@@ -1,7 +1,9 @@
 //! Turns the core's requests into Redis commands, and their results into its replies.
 
 use ::redis::{Cmd, Value};
-use rsc_consumer_core::{OwnerStep, PendingEntry, ReadCheck, Reply, Request, RequestError, RequestErrorKind};
+use rsc_consumer_core::{
+    OwnerStep, PendingEntry, ReadCheck, Reply, Request, RequestError, RequestErrorKind, SizeLimit,
+};
 use rsc_protocol::key_list::KeyPage;
 use rsc_protocol::key_requests::{KeyRequest, parse_requests};
 use rsc_protocol::keys::dead_letter_key;
@@ -39,7 +41,9 @@ pub async fn execute(
     let shard = Shard { connection, commands };
     match request {
         Request::AsOwner(check, step) => shard.as_owner(commands.as_owner(check, step), step).await,
-        Request::Read { count, known_up_to } => Ok(read(connection, commands, *count, *known_up_to).await?.0),
+        &Request::Read { count, limit, known_up_to } => {
+            Ok(read(connection, commands, count, limit, known_up_to).await?.0)
+        }
         Request::ReadCursor => {
             let groups = shard.send(::redis::cmd("XINFO").arg("GROUPS").arg(&commands.shard)).await?;
             let group = entries::parse_group(groups, commands.group.consumer_group());
@@ -124,13 +128,21 @@ pub(super) async fn read(
     connection: &impl Connection,
     commands: &Commands,
     count: usize,
+    limit: Option<SizeLimit>,
     known_up_to: EntryId,
 ) -> Result<(Reply, Option<PendingEntry>), CommandError> {
-    let pipeline = [commands.read(count, ">"), commands.first_pending_after(known_up_to), commands.owner()];
+    let read = limit.map_or_else(|| commands.read(count, ">"), |limit| commands.read_limited(count, limit));
+    let pipeline = [read, commands.first_pending_after(known_up_to), commands.owner()];
     let mut replies = connection.send(ConnectionRole::Bulk, &commands.shard, &pipeline).await.into_iter();
     let mut reply = || replies.next().unwrap_or_else(|| Err(CommandError::missing_reply()));
-    let mut streams = entries::parse_streams(reply()?).map_err(CommandError::Unknown)?;
-    let entries = streams.pop().map(|(_, entries)| entries).unwrap_or_default();
+    let (entries, has_unread) = if limit.is_some() {
+        entries::parse_limited_read(reply()?).map_err(CommandError::Unknown)?
+    } else {
+        let mut streams = entries::parse_streams(reply()?).map_err(CommandError::Unknown)?;
+        let entries = streams.pop().map(|(_, entries)| entries).unwrap_or_default();
+        let is_full = entries.len() == count;
+        (entries, is_full)
+    };
     let mut first_pending = None;
     let check = parse_pending(reply()).and_then(|rows| {
         first_pending = rows.into_iter().next();
@@ -139,7 +151,6 @@ pub(super) async fn read(
             owner: parse_owner(reply())?,
         })
     });
-    let has_unread = entries.len() == count;
     Ok((Reply::Read { entries, has_unread, check: check.map_err(to_request_error) }, first_pending))
 }
 

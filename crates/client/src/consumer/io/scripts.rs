@@ -19,6 +19,7 @@ pub(super) static POLL_RECORDS: Script =
     Script::new(|| join(&[RETAINED_LUA, OWNER, include_str!("lua/poll_records.lua")]));
 pub(super) static UPDATE_RECORD: Script =
     Script::new(|| join(&[RETAINED_LUA, include_str!("lua/update_record.lua")]));
+pub(super) static READ_LIMITED: Script = Script::new(|| join(&[include_str!("lua/read_limited.lua")]));
 pub(super) static READ_KEYS: Script = Script::new(|| join(&[include_str!("lua/read_keys.lua")]));
 pub(super) static READ_KEY_LIST: Script =
     Script::new(|| join(&[KEY_LIST_LUA, include_str!("lua/read_key_list.lua")]));

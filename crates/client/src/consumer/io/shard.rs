@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use ::redis::{Cmd, Value};
 use parking_lot::Mutex;
-use rsc_consumer_core::{Answer, Entry, OwnerStep, Reply, Request, RequestErrorKind, StoredAttempts};
+use rsc_consumer_core::{
+    Answer, Entry, OwnerStep, Reply, Request, RequestErrorKind, SizeLimit, StoredAttempts,
+};
 use rsc_protocol::backoff::Backoff;
 use rsc_protocol::keys::dead_letter_key;
 use rsc_protocol::monitoring::EntryId;
@@ -167,8 +169,8 @@ impl ShardIo {
                 only_reply(connection.send(ConnectionRole::Bulk, &key, &[immediate_wait()]).await)
                     .map(|_| Reply::Done)
             }
-            (&Request::Read { count, known_up_to }, _) => {
-                let read = |count| Request::Read { count, known_up_to };
+            (&Request::Read { count, limit, known_up_to }, _) => {
+                let read = |count| Request::Read { count, limit, known_up_to };
                 self.load(&connection, &self.read_size, count, read).await
             }
             (Request::Claim(messages), _) => self.claim(&connection, messages).await,
@@ -215,7 +217,9 @@ impl ShardIo {
             None => window.acquire(&context.group, 1, 0).await,
         };
         let reply = match request_for(permit.messages()) {
-            Request::Read { count, known_up_to } => self.read(connection, count, known_up_to).await?,
+            Request::Read { count, limit, known_up_to } => {
+                self.read(connection, count, limit, known_up_to).await?
+            }
             request => requests::execute(connection, &context.commands(self.lease.index), &request).await?,
         };
         if let Reply::Read { entries, .. } | Reply::Entries(entries) = &reply {
@@ -230,15 +234,16 @@ impl ShardIo {
         &self,
         connection: &RequestConnection<'_>,
         count: usize,
+        limit: Option<SizeLimit>,
         known_up_to: EntryId,
     ) -> Result<Reply, CommandError> {
         let asked_at = self.context.clock.now();
         let commands = self.context.commands(self.lease.index);
         let (reply, first_pending) = if self.has_read.load(Ordering::Relaxed) {
-            requests::read(connection, &commands, count, known_up_to).await?
+            requests::read(connection, &commands, count, limit, known_up_to).await?
         } else {
             let first_read = FirstRead::new(connection, &commands);
-            let result = requests::read(&first_read, &commands, count, known_up_to).await?;
+            let result = requests::read(&first_read, &commands, count, limit, known_up_to).await?;
             self.has_read.store(true, Ordering::Relaxed);
             if let (Reply::Read { entries, .. }, _) = &result {
                 first_read.warn_of_gap(self.lease.index, entries.len()).await;

@@ -9,7 +9,7 @@ use redis::{Cmd, Value};
 use rsc_client::consumer::io::{Commands, Connection, execute, to_request_error};
 use rsc_consumer_core::{
     Answer, DeadLetter, Entry, OwnerCheck, OwnerStep, RecordResult, RecordUpdate, Reply, Request,
-    RequestError, RequestErrorKind, StoredAttempts,
+    RequestError, RequestErrorKind, SizeLimit, StoredAttempts,
 };
 use rsc_protocol::GroupKey;
 use rsc_protocol::key_requests::KeyRequest;
@@ -99,7 +99,11 @@ impl Pair<'_> {
 
     fn random_request(&mut self, client: &Client) -> Request {
         match self.rng.below(24) {
-            0 | 1 => Request::Read { count: 1 + self.rng.below(4), known_up_to: self.random_id() },
+            0 | 1 => {
+                let limit = SizeLimit { bytes: [1, 1 << 20][self.rng.below(2)], step: 1 + self.rng.below(2) };
+                let limit = self.rng.chance(0.5).then_some(limit);
+                Request::Read { count: 1 + self.rng.below(4), limit, known_up_to: self.random_id() }
+            }
             2 => Request::ReadCursor,
             3 => Request::ListPending {
                 after: entry_id(self.random_id().milliseconds / 2),
