@@ -22,7 +22,6 @@ pub(crate) struct Deployment {
     is_persistent: bool,
     /// A TOML table that is added to `security.users`, or an empty string.
     extra_user: String,
-    /// Exists only with [`Server::Replicated`].
     replica: Option<RedisServer>,
     /// The certificate of coordinators that use TLS. It is its own CA.
     pub(crate) certificate: Option<PathBuf>,
@@ -99,6 +98,16 @@ impl Deployment {
         deployment.redis = RedisServer::start_with(&["--appendonly", "yes"]);
         deployment.is_persistent = true;
         Self::start_on(deployment, server)
+    }
+
+    /// Starts one coordinator. Redis and its replica, which is `round_trip` away, sync each write to disk.
+    pub(crate) fn start_durable(rsc: &Path, round_trip: Duration) -> Result<Self> {
+        let mut deployment = Deployment::new(String::new())?;
+        deployment.redis = RedisServer::start_durable();
+        deployment.is_persistent = true;
+        deployment.replica = Some(deployment.redis.start_durable_replica(round_trip));
+        deployment.start_coordinator(rsc)?;
+        Ok(deployment)
     }
 
     fn start_on(mut deployment: Self, server: Server<'_>) -> Result<Self> {

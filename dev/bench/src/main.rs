@@ -86,6 +86,14 @@ enum Command {
         #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(10_000..=10_000_000))]
         messages: u64,
     },
+    /// Measure publishing and consuming with a Redis that is milliseconds away, has a replica and syncs to disk.
+    Network {
+        #[command(flatten)]
+        program: Program,
+        /// The rsc binary of 0.11.0, whose drains take turns with the measured ones.
+        #[arg(long)]
+        baseline: Option<PathBuf>,
+    },
     /// Compare `rsc consume --discard` with a plain Redis loop and another version, on a backlog.
     Drain {
         #[command(flatten)]
@@ -146,6 +154,7 @@ fn main() -> anyhow::Result<()> {
         Command::Takeover(program) => takeover::run(&program),
         Command::Messages { program, messages } => messages::run(&program, messages),
         Command::Replicas { program, messages } => messages::replicas::run(&program, messages),
+        Command::Network { program, baseline } => messages::network::run(&program, baseline.as_deref()),
         Command::Drain { program, baseline, messages } => {
             messages::drain::run(&program, baseline.as_deref(), messages)
         }

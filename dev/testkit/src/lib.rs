@@ -52,7 +52,7 @@ pub use crate::os::preload::slow_dns_library;
 pub use crate::proxy::{Hook, Interception, Proxy};
 pub use crate::redis::cluster::{Announced, ClusterSettings, RedisCluster};
 pub use crate::redis::haproxy::{Balance, Haproxy};
-pub use crate::redis::replica::ReplicationLink;
+pub use crate::redis::replica::SlowLink;
 pub use crate::redis::sentinel::{RedisSentinel, SentinelSettings};
 pub use crate::redis::server::RedisServer;
 pub use crate::redis::slot_move::SlotMove;

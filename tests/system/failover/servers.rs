@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 use rsc_client::{ConnectionSettings, RedisMode};
 use rsc_testkit::{
     Balance, ClusterSettings, Daemon, DaemonBuilder, Haproxy, Proxy, RedisCluster, RedisSentinel,
-    RedisServer, ReplicationLink, SentinelSettings, wait_until_blocking,
+    RedisServer, SentinelSettings, SlowLink, wait_until_blocking,
 };
 
 use super::REPLICA_LAG;
@@ -295,7 +295,7 @@ fn crash_with_late_favourite(redis: &RedisSentinel, index: usize) {
     let favourite = redis.server(favourite_index);
     // After this timeout, the sentinels would connect the replica directly to the master again.
     redis.set_failover_timeout(Duration::from_mins(3));
-    let link = ReplicationLink::start(master);
+    let link = SlowLink::start(master);
     favourite.exec(&["CONFIG", "SET", "replica-priority", "1"]);
     favourite.exec(&["REPLICAOF", "127.0.0.1", &link.port().to_string()]);
     redis.wait_until_healthy();

@@ -35,7 +35,7 @@ const MIN_LIBRARY_RATIO: f64 = 0.9;
 
 /// A backlog and the handler that drains it.
 #[derive(Clone, Copy)]
-struct Case {
+pub(super) struct Case {
     keys: u64,
     messages: u64,
     handler_time: Duration,
@@ -44,7 +44,7 @@ struct Case {
 }
 
 impl Case {
-    fn empty_handler(keys: u64, messages: u64) -> Self {
+    pub(super) fn empty_handler(keys: u64, messages: u64) -> Self {
         Case { keys, messages, handler_time: Duration::ZERO, concurrency: 1, rounds: ROUNDS }
     }
 
@@ -60,7 +60,7 @@ impl Case {
 }
 
 /// The stream that the contenders drain.
-struct Drain<'a> {
+pub(super) struct Drain<'a> {
     server: &'a RedisServer,
     target: Target,
     shard_keys: Vec<String>,
@@ -82,11 +82,10 @@ pub(crate) fn run(program: &Program, baseline: Option<&Path>, messages: u64) -> 
     println!("| --- | ---: | ---: | ---: | ---: | ---: | ---: |");
     for (shards, cases) in [(FEW_SHARDS, with_few_shards), (MANY_SHARDS, with_many_shards)] {
         let stream = format!("drain-{shards}");
-        let shard_keys: Vec<String> = (0..shards).map(|shard| shard_key(&stream, shard)).collect();
-        let loops = vec![(server.url(), shard_keys.clone())];
+        let loops = vec![(server.url(), shard_keys(&stream, shards))];
         let redis = ConnectionSettings::new(server.url());
         let target = runtime.block_on(Target::create(deployment.ports[0], stream, shards, redis, loops))?;
-        let drain = Drain { server: &server, target, shard_keys };
+        let drain = Drain::new(&server, target);
         for case in cases {
             println!("{}", runtime.block_on(drain.row(case, &program.rsc, baseline))?);
         }
@@ -94,7 +93,11 @@ pub(crate) fn run(program: &Program, baseline: Option<&Path>, messages: u64) -> 
     Ok(())
 }
 
-impl Drain<'_> {
+impl<'a> Drain<'a> {
+    pub(super) fn new(server: &'a RedisServer, target: Target) -> Self {
+        Drain { server, shard_keys: shard_keys(&target.stream, target.layout.shard_count), target }
+    }
+
     /// Returns the table row of a case. The contenders take turns, so that noise affects all alike.
     async fn row(&self, case: Case, rsc: &Path, baseline: Option<&Path>) -> Result<String> {
         let mut rates = Vec::new();
@@ -149,7 +152,7 @@ impl Drain<'_> {
     }
 
     /// Runs `rsc consume`, which leaves the group after the case's messages.
-    async fn command_rate(&self, case: Case, rsc: &Path) -> Result<u64> {
+    pub(super) async fn command_rate(&self, case: Case, rsc: &Path) -> Result<u64> {
         self.publish(case).await?;
         let mut command = Command::new(rsc);
         command.args([
@@ -162,13 +165,17 @@ impl Drain<'_> {
         ]);
         command.args(["--handler-delay", &format!("{}ms", case.handler_time.as_millis())]);
         command.args(["--concurrency", &case.concurrency.to_string()]);
-        command.args(["--coordinator", &self.target.coordinator, "--redis-url", &self.server.url()]);
+        command.args(["--coordinator", &self.target.coordinator, "--redis-url", &self.target.redis.urls[0]]);
         command.args(["--user", "bench"]).env("RSC_PASSWORD", "bench");
         let consumer = ChildGuard::new(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn()?);
         let rate = drain_rate(self.server, &self.shard_keys, case.messages).await?;
         ensure!(consumer.wait().await.status.success(), "rsc consume failed");
         Ok(rate)
     }
+}
+
+pub(super) fn shard_keys(stream: &str, shards: u32) -> Vec<String> {
+    (0..shards).map(|shard| shard_key(stream, shard)).collect()
 }
 
 /// Returns messages per second from the first read to the last acknowledgement, as Redis shows them.

@@ -4,6 +4,7 @@
 //! measured servers see nothing but messages.
 
 pub(crate) mod drain;
+pub(crate) mod network;
 mod publishing;
 pub(crate) mod replicas;
 
@@ -194,7 +195,7 @@ impl Target {
         }
         recorder.wait_for(KEYS + LATENCY_SAMPLES).await?;
         self.finish(reader).await?;
-        Ok(recorder.latencies_us.lock().map(|latencies| latencies.clone()).unwrap_or_default())
+        Ok(recorder.latencies_us())
     }
 
     async fn publish(&self, messages: u64) -> Result<()> {
@@ -297,6 +298,10 @@ impl Recorder {
         if self.handled.fetch_add(1, Ordering::Relaxed) == 0 {
             self.first_us.store(self.now_us(), Ordering::Relaxed);
         }
+    }
+
+    fn latencies_us(&self) -> Vec<u64> {
+        self.latencies_us.lock().map(|latencies| latencies.clone()).unwrap_or_default()
     }
 
     async fn wait_for(&self, messages: u64) -> Result<()> {

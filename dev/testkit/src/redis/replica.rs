@@ -1,4 +1,4 @@
-//! A replica without automatic failover, which a test can freeze or promote, and a slow link to it.
+//! A replica without automatic failover, which a test can freeze or promote, and slow links.
 
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -20,9 +20,16 @@ impl RedisServer {
 
     /// Like [`Self::start_replica`], but the replica's acknowledgements take `delay` to arrive.
     pub fn start_distant_replica(&self, delay: Duration) -> RedisServer {
-        let link = ReplicationLink::start(self);
+        let link = SlowLink::start(self);
         *link.acknowledgement_delay.lock() = delay;
         self.start_replica_through(link.port)
+    }
+
+    /// Like [`Self::start_replica`], with a server that is [durable](Self::start_durable) and `round_trip` away.
+    pub fn start_durable_replica(&self, round_trip: Duration) -> RedisServer {
+        let replica = self.start_replica_through(SlowLink::with_round_trip(self, round_trip).port);
+        replica.exec(&["CONFIG", "SET", "appendonly", "yes", "appendfsync", "always"]);
+        replica
     }
 
     fn start_replica_through(&self, port: u16) -> RedisServer {
@@ -35,22 +42,21 @@ impl RedisServer {
     }
 }
 
-/// A port through which a replica reaches its master, with a delay in each direction.
+/// A port through which a replica or a client reaches a master, with a delay in each direction.
 ///
 /// Data that is still on its way when the sender closes the connection is lost, as in a crash.
-pub struct ReplicationLink {
+pub struct SlowLink {
     port: u16,
     data_delay: Arc<Mutex<Duration>>,
     acknowledgement_delay: Arc<Mutex<Duration>>,
 }
 
-impl ReplicationLink {
+impl SlowLink {
     /// Starts a link without delays. It lasts until the process ends.
     pub fn start(master: &RedisServer) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
-        let link =
-            ReplicationLink { port, data_delay: Arc::default(), acknowledgement_delay: Arc::default() };
+        let link = SlowLink { port, data_delay: Arc::default(), acknowledgement_delay: Arc::default() };
         let master_port = master.port();
         let data_delay = Arc::clone(&link.data_delay);
         let acknowledgement_delay = Arc::clone(&link.acknowledgement_delay);
@@ -65,7 +71,15 @@ impl ReplicationLink {
         link
     }
 
-    /// Returns the port for `REPLICAOF`.
+    /// Starts a link that delays each direction by half of `round_trip`.
+    pub fn with_round_trip(master: &RedisServer, round_trip: Duration) -> Self {
+        let link = SlowLink::start(master);
+        link.delay_data(round_trip / 2);
+        *link.acknowledgement_delay.lock() = round_trip / 2;
+        link
+    }
+
+    /// Returns the port for `REPLICAOF`, or for a client.
     pub fn port(&self) -> u16 {
         self.port
     }
@@ -84,7 +98,7 @@ fn forward_late(from: &TcpStream, to: &TcpStream, delay: Arc<Mutex<Duration>>) {
     let (sender, delayed) = mpsc::channel::<(Instant, Vec<u8>)>();
     let closing = Arc::clone(&closed_at);
     thread::spawn(move || {
-        let mut buffer = [0; 4_096];
+        let mut buffer = vec![0; 1 << 16];
         while let Ok(count @ 1..) = from.read(&mut buffer) {
             if sender.send((Instant::now() + *delay.lock(), buffer[..count].to_vec())).is_err() {
                 break;
