@@ -98,6 +98,29 @@ async fn lease_is_renewed_while_a_publish_waits() {
 }
 
 #[tokio::test]
+async fn lease_that_has_waited_for_a_lock_gets_its_full_time() {
+    let fixture = Fixture::start().await;
+    fixture.postgres.execute(&[TAKE_LEASE, RELEASE_LEASE].join(";")).await;
+    let application = fixture.postgres.connect().await;
+    let audit = "CREATE TABLE terms (length interval); GRANT INSERT ON terms TO PUBLIC;
+        CREATE FUNCTION audit() RETURNS trigger LANGUAGE plpgsql
+            AS 'BEGIN INSERT INTO terms VALUES (NEW.expires_at - clock_timestamp()); RETURN NULL; END';
+        CREATE TRIGGER audit AFTER UPDATE OF owner ON outbox_lease FOR EACH ROW EXECUTE FUNCTION audit();";
+    fixture.postgres.execute(audit).await;
+    let _relay = fixture.relay().await;
+    application.batch_execute("BEGIN; UPDATE outbox_lease SET marks = marks").await.unwrap();
+    fixture.insert(&["a"], 1..=1).await;
+    let waiting = "SELECT count(*) FROM pg_locks WHERE NOT granted";
+    wait_until("the relay waits", async || fixture.postgres.number(waiting).await > 0).await;
+
+    application.batch_execute("SELECT pg_sleep(2); COMMIT").await.unwrap();
+    fixture.wait_for_rows(0).await;
+
+    let shortest = "SELECT ceil(extract(epoch FROM min(length)))::bigint FROM terms";
+    assert_eq!(fixture.postgres.number(shortest).await, 5);
+}
+
+#[tokio::test]
 async fn row_that_is_updated_during_its_publish_is_published_once() {
     let fixture = Fixture::start().await;
     let redis = Proxy::start(fixture.redis.port());

@@ -21,7 +21,8 @@ const OLDER_ROWS_PER_KEY: i64 = 10;
 /// A read counts each row as this much larger than its texts, so that tiny rows are limited too.
 const ROW_OVERHEAD_BYTES: i64 = 100;
 
-const EXPIRY: &str = "current_timestamp + interval '5 seconds'";
+/// `current_timestamp` is a statement's start, so one that has waited for a lock would store an expired lease.
+const EXPIRY: &str = "clock_timestamp() + interval '5 seconds'";
 const IS_OWN_LEASE: &str = "stream = $1 AND owner = $2 AND number = $3";
 const EVENT_COLUMNS: &str = "event_id, stream, event_key, data, headers";
 const LEASE_COLUMNS: &str = "outbox_id, number, marks::text";
