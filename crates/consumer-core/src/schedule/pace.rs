@@ -12,6 +12,8 @@ use std::time::Duration;
 /// The round trips in one period. At about three, the demand would never exceed the window that limits it.
 /// Many more would raise it on loopback, where a larger window only repeats more messages after a crash.
 const ROUND_TRIPS_PER_PERIOD: u32 = 8;
+/// Being woken adds about one round trip to a message's wait. Polling adds an empty read if none has arrived.
+const MAX_ROUND_TRIPS_TO_POLL: u32 = 4;
 /// The highest demand. A crash repeats at most this many messages of a shard.
 const MAX_DEMAND: usize = 1_024;
 
@@ -27,6 +29,11 @@ impl RoundTrip {
     pub(crate) fn record(&mut self, time: Duration, is_unloaded: bool) -> Duration {
         let shortest = self.0.filter(|_| !is_unloaded).map_or(time, |shortest| shortest.min(time));
         *self.0.insert(shortest)
+    }
+
+    /// Returns whether messages that are `gap` apart arrive sooner by reading again than by waiting to be woken.
+    pub(crate) fn favors_polling(self, gap: Duration) -> bool {
+        self.0.is_some_and(|shortest| gap < shortest * MAX_ROUND_TRIPS_TO_POLL)
     }
 }
 

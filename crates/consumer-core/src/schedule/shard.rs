@@ -146,20 +146,19 @@ impl Shard {
 
     /// Returns how many messages may be read.
     pub(super) fn room_to_read(&self, has_idle_handlers: bool) -> usize {
-        let read_ahead = self.window();
-        let max_buffered = self.settings.max_buffered;
+        let Settings { read_ahead, max_buffered, .. } = *self.settings;
+        let window = self.window();
         let buffered =
             self.in_flight().saturating_sub(self.progress.running + self.buffer.ledger.window_messages());
-        let acks_keep_up = self.finished.len() <= read_ahead / 2;
+        let acks_keep_up = self.finished.len() <= window / 2;
         // Wait until half a batch is free, to keep reads large. Read past it only to find other
         // keys for idle handlers, or the later messages of batches per key.
-        let messages = if buffered <= read_ahead / 2 {
-            read_ahead - buffered
+        let messages = if buffered + read_ahead.div_ceil(2) <= window {
+            window - buffered
         } else if has_idle_handlers && acks_keep_up && self.buffer.needs_other_keys() {
-            read_ahead.min(max_buffered.saturating_sub(buffered))
-        } else if acks_keep_up && buffered + read_ahead <= max_buffered && self.buffer.may_read_for_batches()
-        {
-            read_ahead
+            window.min(max_buffered.saturating_sub(buffered))
+        } else if acks_keep_up && buffered + window <= max_buffered && self.buffer.may_read_for_batches() {
+            window
         } else {
             return 0;
         };

@@ -67,6 +67,8 @@ pub(super) struct Reader {
     growth: usize,
     /// Whether the next read is the first one or follows one that returned messages.
     expects_messages: bool,
+    /// Whether the last wait for a message was so short that the next one follows only an empty read.
+    is_polling: bool,
     /// Whether the work in progress has no room for its messages, and loads them only to find a skipped backlog.
     is_searching: bool,
     /// The last failure, if nothing has succeeded since.
@@ -164,6 +166,7 @@ impl Reader {
             batch_size: 1,
             growth: 4,
             expects_messages: true,
+            is_polling: false,
             is_searching: false,
             last_error: None,
             known_up_to: EntryId::MIN,
@@ -503,7 +506,9 @@ impl Reader {
                     self.state = State::BackingOff { until: context.now + self.poll_interval.next_delay() };
                 }
             }
-            (State::AwaitingMessage { .. }, Ok(Reply::WaitEnded(end))) => self.on_wait_ended(context, end),
+            (State::AwaitingMessage { since }, Ok(Reply::WaitEnded(end))) => {
+                self.on_wait_ended(context, since, end)
+            }
             _ => return Err(RequestError::wrong_reply()),
         }
         Ok(())
@@ -676,8 +681,9 @@ impl Reader {
             Source::New { has_unread } => {
                 self.buffered_up_to = self.last_delivered();
                 slots.iter().for_each(|slot| context.note_read(&slot.entry));
+                let reads_again = has_unread || (self.is_polling && !slots.is_empty());
                 context.update_shard(|shard| shard.finish_read(slots, has_unread));
-                if !has_unread && context.now < self.sweep.due_at {
+                if !reads_again && context.now < self.sweep.due_at {
                     self.finish_work(context);
                     self.wait_for_new_messages(context);
                 }
@@ -716,7 +722,10 @@ impl Reader {
         read_at.min(self.sweep.due_at).min(self.retained.next_poll().unwrap_or(Duration::MAX))
     }
 
-    fn on_wait_ended(&mut self, context: &mut Context<'_>, end: WaitEnd) {
+    fn on_wait_ended(&mut self, context: &mut Context<'_>, since: Duration, end: WaitEnd) {
+        let waited = context.now.saturating_sub(since);
+        self.is_polling =
+            matches!(end, WaitEnd::Message) && context.consumer.round_trip.favors_polling(waited);
         match end {
             WaitEnd::Message => {
                 // The next read sets the cursor again, unless another client has moved it.

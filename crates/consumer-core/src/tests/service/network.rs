@@ -86,6 +86,26 @@ fn window_does_not_grow_for_slow_batches_that_end_together() {
     assert!(most_pending <= (handlers + 1) * 128, "{most_pending}");
 }
 
+/// Returns the mean wait for a handler, in round trips, of messages that are published `gap` apart.
+fn mean_wait(gap: Duration) -> f64 {
+    let count = 200;
+    let published =
+        |number| Message { published_at: SECOND + gap * number, ..Message::healthy(KEY, FAST_CALL) };
+    let mut service = Service::start(Options::default(), (0..count).map(published));
+    service.round_trip = FAR;
+    service.run_until(|service| service.shards[0].acknowledged.len() == count as usize);
+    let messages = service.messages.iter().zip(&service.starts);
+    let total: Duration = messages.map(|(message, starts)| starts[0] - message.published_at).sum();
+    (total / count).div_duration_f64(FAR)
+}
+
+#[test]
+fn shard_with_steady_traffic_reads_again_instead_of_waiting_to_be_woken() {
+    // Half of a round trip until the next read, and that read. Being woken would take a whole one.
+    let under_traffic = mean_wait(7 * MILLISECOND);
+    assert!(under_traffic < 1.6, "{under_traffic}");
+}
+
 #[test]
 fn explicit_read_ahead_stays_a_limit() {
     let options = Options::with(|settings| {
