@@ -1,4 +1,4 @@
-//! `rsc sidecar --child`. The conformance suite and the packages' own tests cover its other lines.
+//! `rsc sidecar --child`. The conformance suite and the packages' own tests cover its frames.
 
 use std::io::Write;
 use std::process::{Command, Stdio};

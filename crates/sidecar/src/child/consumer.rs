@@ -12,7 +12,7 @@ use tokio::sync::oneshot::error::RecvError;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 
-use super::frames::{Batches, Failure, Outcome};
+use super::json::{Batches, Failure, Outcome};
 use super::parent::{Call, Parent};
 
 /// The parent counts as blocked if it has not passed a cancellation on within this time.

@@ -7,7 +7,7 @@ use rsc_client::group::{Group, KeyStatus, SkipOptions};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::frames::Delivery;
+use super::frames::Answer;
 
 /// A method of [`Group`], with its arguments other than the key.
 #[derive(Deserialize)]
@@ -22,8 +22,8 @@ pub(super) enum Operation {
 
 impl Operation {
     /// Calls the method, and returns its result as the parent expects it.
-    pub(super) async fn run(self, group: &Group, key: &[u8]) -> Result<Value, RequestError> {
-        Ok(match self {
+    pub(super) async fn run(self, group: &Group, key: &[u8]) -> Result<Answer, RequestError> {
+        let value = match self {
             Operation::Status => describe_status(&group.key_status(key).await?),
             Operation::Retry => {
                 let retried = group.retry(key).await?;
@@ -39,11 +39,11 @@ impl Operation {
                 })
             }
             Operation::DeadLetters { limit } => {
-                let messages = group.dead_letters(key, limit).await?;
-                messages.iter().map(|message| json!(Delivery::new(message))).collect()
+                return group.dead_letters(key, limit).await.map(Answer::DeadLetters);
             }
             Operation::Redrive => group.redrive(key).await?.into(),
-        })
+        };
+        Ok(Answer::Value(value))
     }
 }
 

@@ -1,10 +1,11 @@
 //! `rsc sidecar --child`, which runs the clients of a parent process in another language.
 //!
-//! `docs/internals/child-process.md` describes its descriptors and lines, and ADR 0022 the reasons.
+//! `docs/internals/child-process.md` describes its descriptors and frames, and ADR 0022 the reasons.
 
 mod consumer;
 mod frames;
 mod group;
+mod json;
 mod parent;
 mod settings;
 mod testing;
@@ -24,12 +25,11 @@ use listenfd::ListenFd;
 use parking_lot::Mutex;
 use rsc_client::group::Group;
 use rsc_client::metrics::Exporter;
-use rsc_client::producer::{Producer, ProducerFactory, PublishError};
+use rsc_client::producer::{Message, Producer, ProducerFactory, PublishError};
 use rsc_process::logging::{LogFormat, keep_only_warnings};
 use rustix::io::Errno;
 use rustix::process::Signal;
-use serde::Serialize;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
 use tokio::net::unix::pipe;
@@ -38,8 +38,9 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use self::consumer::Control;
-use self::frames::{Batches, Event, Failure, Greeting, Hello, Publish, PublishResult, Request};
+use self::frames::{Answer, Incoming};
 use self::group::Operation;
+use self::json::{Batches, Event, Failure, Greeting, Hello, Outcome, Request};
 use self::parent::{Output, PING_INTERVAL, Parent};
 use self::settings::Settings;
 use self::wills::SharedWills;
@@ -57,7 +58,7 @@ const READ_BUFFER_BYTES: usize = 64 << 10;
 
 type Input = Box<dyn AsyncRead + Send + Unpin>;
 
-/// The way on which the lines travel.
+/// The way on which the frames travel.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Transport {
     /// A Unix socket on descriptor 3.
@@ -101,14 +102,14 @@ pub fn requested() -> Option<Transport> {
 ///
 /// # Errors
 /// Fails if the descriptors do not suit the transport, or if the parent has another version or sends an invalid
-/// line.
+/// frame.
 pub fn run(transport: Transport) -> anyhow::Result<ExitCode> {
     let socket = match transport {
         // This changes the environment, so it must precede the first thread.
         Transport::Socket => Some(take_socket().context("descriptor 3 is not a Unix socket")?),
         Transport::Stdio => None,
     };
-    // All calls pass through one connection, so further threads would only wake each other for every line.
+    // All calls pass through one connection, so further threads would only wake each other for every frame.
     // Each client has a thread of its own for its heartbeats.
     let runtime = tokio::runtime::Builder::new_current_thread();
     rsc_process::client::block_on_runtime(runtime, LogFormat::Json, LOG_FILTER, serve(socket))
@@ -120,22 +121,29 @@ async fn serve(socket: Option<StdUnixStream>) -> anyhow::Result<ExitCode> {
         drop(signal(SignalKind::from_raw(ignored.as_raw())).context("failed to install signal handlers")?);
     }
     let (input, mut output) = connect(socket).context("failed to connect to the parent")?;
-    let mut lines = BufReader::with_capacity(READ_BUFFER_BYTES, input).lines();
-    let Some(line) = lines.next_line().await? else { return Ok(ExitCode::SUCCESS) };
+    let mut input = BufReader::with_capacity(READ_BUFFER_BYTES, input);
+    let mut line = String::new();
+    if input.read_line(&mut line).await? == 0 {
+        return Ok(ExitCode::SUCCESS);
+    }
     let Greeting::Hello(hello) = serde_json::from_str(&line).context("invalid first line from the parent")?;
-    check_version(&hello, &mut output).await?;
-    let mut child = Child::new(hello, output)?;
-    // A parent that dies can also reset the socket, or leave half a line.
-    while let Ok(Some(line)) = lines.next_line().await {
-        match serde_json::from_str(&line) {
-            Ok(Request::Close {}) => {
+    let version_check = check_version(&hello);
+    // The parent takes the reply for the sign that the socket of the wills is connected.
+    let wills = version_check.is_ok().then(|| share_wills(&hello)).flatten();
+    greet(&hello, version_check.as_ref().err(), &mut output).await;
+    version_check?;
+    let mut child = Child::new(hello, wills, output)?;
+    // After an invalid frame, the parent's handlers are still running, so the consumers must not leave their groups.
+    while let Some(frame) = Incoming::read(&mut input).await.context("invalid frame from the parent")? {
+        child.forget_ended_tasks();
+        match frame {
+            Incoming::Done { call } => child.parent.end_call(call, Outcome::Done),
+            Incoming::Publish { id, client, messages } => child.publish(id, client, messages),
+            Incoming::Request(request) if matches!(*request, Request::Close {}) => {
                 child.finish().await;
                 return Ok(ExitCode::SUCCESS);
             }
-            Ok(request) => child.dispatch(request),
-            Err(error) if error.is_eof() => break,
-            // The parent's handlers are still running, so the consumers must not leave their groups.
-            Err(error) => anyhow::bail!("invalid request from the parent at column {}", error.column()),
+            Incoming::Request(request) => child.dispatch(*request),
         }
     }
     // The parent was the reader of standard error, and applied the application's log level.
@@ -164,22 +172,23 @@ fn connect(socket: Option<StdUnixStream>) -> io::Result<(Input, Output)> {
     Ok((Box::new(input), Box::new(output)))
 }
 
-/// Refuses a parent of another version, because the lines are not a stable interface.
-async fn check_version(hello: &Hello, output: &mut Output) -> anyhow::Result<()> {
-    let Hello { id, name, version, .. } = hello;
+/// Refuses a parent of another version, because the frames are not a stable interface.
+fn check_version(Hello { name, version, .. }: &Hello) -> anyhow::Result<()> {
     let own_version = env!("CARGO_PKG_VERSION");
-    if version == own_version {
-        return Ok(());
-    }
-    let message = format!(
+    anyhow::ensure!(
+        version == own_version,
         "the {name} library has version {version}, but the rsc program has {own_version}; install the same \
          version of both"
     );
-    let failure = Failure::new("SidecarError", &message);
-    let reply: Event<'_> = Event::Reply { id: *id, value: None, failure: Some(&failure) };
-    let reply = serde_json::to_string(&reply)?;
-    output.write_all(format!("{reply}\n").as_bytes()).await?;
-    anyhow::bail!(message)
+    Ok(())
+}
+
+/// Answers the parent's first line with a line, which a parent of any version can read.
+async fn greet(hello: &Hello, refusal: Option<&anyhow::Error>, output: &mut Output) {
+    let failure = refusal.map(|error| Failure::new("SidecarError", error));
+    let reply = json!(Event::Reply { id: hello.id, value: None, failure: failure.as_ref() });
+    // A write fails only when the parent has ended, which the reader notices too.
+    let _ = output.write_all(format!("{reply}\n").as_bytes()).await;
 }
 
 /// Sends the queue of the wills to the socket that the parent has named, or else to standard input.
@@ -254,49 +263,49 @@ impl Clients {
 }
 
 impl Child {
-    /// Answers the parent's first line.
-    fn new(hello: Hello, output: Output) -> anyhow::Result<Self> {
+    fn new(hello: Hello, wills: Option<SharedWills>, output: Output) -> anyhow::Result<Self> {
         let mut child = Child {
-            wills: share_wills(&hello).map(Arc::new),
+            wills: wills.map(Arc::new),
             parent: Arc::new(Parent::new(hello.name, output)),
             clients: Clients::default(),
             metrics: Exporter::install_globally()?,
             consumers: JoinSet::new(),
             requests: JoinSet::new(),
         };
-        child.parent.reply(hello.id, Ok(Value::Null));
         if hello.wants_pings {
             child.requests.spawn(watch_parent(Arc::clone(&child.parent), child.clients.clone()));
         }
         Ok(child)
     }
 
+    fn forget_ended_tasks(&mut self) {
+        while self.requests.try_join_next().or_else(|| self.consumers.try_join_next()).is_some() {}
+    }
+
     /// Never waits, so that a slow request cannot delay the result of a handler.
     fn dispatch(&mut self, request: Request) {
-        while self.requests.try_join_next().or_else(|| self.consumers.try_join_next()).is_some() {}
         match request {
             Request::Consume { id, group, batches, settings } => {
                 if let Err(failure) = self.consume(id, group, batches, &settings) {
-                    self.parent.refuse(id, failure);
+                    self.parent.refuse(id, &failure);
                 }
             }
             Request::Produce { id, settings } => self.produce(id, &settings),
             Request::Probe { id, settings } => self.probe(id, &settings),
-            Request::Publish(publish) => self.publish(publish),
             Request::OpenGroup { id, group, settings } => {
                 self.parent.reply(id, self.open_group(id, group, &settings));
             }
             Request::Key { id, client, key, operation } => self.call_group(id, client, key.0, operation),
             Request::Stop { client } => self.stop(client),
             Request::Health { id, client } => {
-                self.parent.reply(id, Ok(self.clients.not_ready_reason(client)))
+                self.parent.reply(id, Ok(json!(self.clients.not_ready_reason(client))))
             }
             Request::Ready { id, client } => {
                 self.reply_later(id, self.clients.clone().wait_until_ready(client))
             }
             Request::Inspect(inspection) => self.reply_later(inspection.id, inspection.run()),
             Request::Pong { at } => self.note_pong(at),
-            Request::Metrics { id } => self.parent.reply(id, Ok(self.metrics.render())),
+            Request::Metrics { id } => self.parent.reply(id, Ok(Value::String(self.metrics.render()))),
             Request::Aborted { call } => self.parent.confirm_abort(call),
             Request::Ended { call, outcome } => self.parent.end_call(call, outcome),
             // `serve` handles it.
@@ -350,14 +359,11 @@ impl Child {
         });
     }
 
-    fn publish(&mut self, request: Publish) {
-        let Some(Client::Producer(producer)) = self.clients.get(request.client) else {
-            return self.parent.refuse(request.id, PublishError::Closed.into());
+    fn publish(&mut self, id: u64, client: u64, messages: Vec<Message>) {
+        let Some(Client::Producer(producer)) = self.clients.get(client) else {
+            return self.parent.refuse(id, &Failure::from(&PublishError::Closed));
         };
-        self.reply_later(request.id, async move {
-            let outcomes = producer.publish_batch(request.into_messages()).await;
-            Ok(outcomes.into_iter().map(PublishResult::from).collect::<Vec<_>>())
-        });
+        self.reply_later(id, async move { Ok(Answer::Published(producer.publish_batch(messages).await)) });
     }
 
     fn open_group(&self, id: u64, group: String, settings: &Settings) -> Result<Value, Failure> {
@@ -368,16 +374,16 @@ impl Child {
 
     fn call_group(&mut self, id: u64, client: u64, key: Vec<u8>, operation: Operation) {
         let Some(Client::Group(group)) = self.clients.get(client) else {
-            return self.parent.refuse(id, Failure::new("ClosedError", "the group client is closed"));
+            return self.parent.refuse(id, &Failure::new("ClosedError", "the group client is closed"));
         };
         self.reply_later(id, async move { Ok(operation.run(&group, &key).await?) });
     }
 
     /// Polls `result` once before it returns, because a producer writes in the order of the first polls.
-    fn reply_later<V: Serialize>(
+    fn reply_later<A: Into<Answer>>(
         &mut self,
         id: u64,
-        result: impl Future<Output = Result<V, Failure>> + Send + 'static,
+        result: impl Future<Output = Result<A, Failure>> + Send + 'static,
     ) {
         let parent = Arc::clone(&self.parent);
         let mut replying = Box::pin(async move { parent.reply(id, result.await) });

@@ -7,14 +7,14 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use rsc_client::consumer::{BoxError, Declined, Interrupted, Message};
-use serde::Serialize;
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::sync::{Notify, oneshot};
 
-use super::frames::{Delivery, Event, Failure, Outcome};
+use super::frames::{Answer, Outgoing, TooLong};
+use super::json::{Event, Failure, Outcome};
 
-/// Some runtimes cannot decode a line of 512 MiB.
-const MAX_LINE_BYTES: usize = 500 << 20;
+/// Has room for the calls of a busy consumer, so that the outbox seldom grows.
+const OUTBOX_BYTES: usize = 8 << 10;
 /// A parent that has answered none of this many pings is frozen. Counting them leaves out the time for which this
 /// process was stopped too.
 const MAX_UNANSWERED_PINGS: u32 = 20;
@@ -23,7 +23,7 @@ pub(super) const PING_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) type Output = Box<dyn AsyncWrite + Send + Unpin>;
 
 pub(super) struct Parent {
-    /// See [`Hello::name`](super::frames::Hello::name).
+    /// See [`Hello::name`](super::json::Hello::name).
     pub(super) name: String,
     outbox: Arc<Outbox>,
     /// `None` once the parent has ended.
@@ -32,13 +32,13 @@ pub(super) struct Parent {
     pings: Mutex<Pings>,
 }
 
-/// The lines that wait to be written.
+/// The frames that wait to be written.
 #[derive(Default)]
 struct Outbox {
-    /// It holds at most two lines for each running call and one for each open request. The consumers
+    /// It holds at most two frames for each running call and one for each open request. The consumers
     /// limit the former, and the parent the latter.
-    lines: Mutex<Vec<u8>>,
-    has_lines: Notify,
+    frames: Mutex<Vec<u8>>,
+    has_frames: Notify,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -91,7 +91,7 @@ impl Parent {
 
     pub(super) fn ping(&self) {
         self.pings.lock().unanswered += 1;
-        self.send(&Event::Ping);
+        self.send(Event::Ping);
     }
 
     pub(super) fn note_pong(&self, at: i64) {
@@ -103,17 +103,24 @@ impl Parent {
     pub(super) fn abandon_calls(&self) {
         for (call, senders) in self.calls.lock().iter_mut().flat_map(HashMap::drain) {
             let reason = format!("the {} process was frozen, so its shards have moved", self.name);
-            self.send(&Event::Abort { call, cause: "frozen", reason });
+            self.send(Event::Abort { call, cause: "frozen", reason });
             let _ = senders.ended.send(Outcome::Abandoned);
         }
     }
 
-    pub(super) fn reply(&self, id: u64, result: Result<impl Serialize, Failure>) {
-        self.outbox.push(&Event::Reply { id, value: result.as_ref().ok(), failure: result.as_ref().err() });
+    pub(super) fn reply(&self, id: u64, result: Result<impl Into<Answer>, Failure>) {
+        let answer = match result {
+            Ok(answer) => answer.into(),
+            Err(failure) => return self.refuse(id, &failure),
+        };
+        if let Err(TooLong { bytes }) = self.outbox.push(&Outgoing::Answer { id, answer: &answer }) {
+            let message = format!("the answer has {bytes} bytes, which is too large for {}", self.name);
+            self.refuse(id, &Failure::new("RscError", message));
+        }
     }
 
-    pub(super) fn refuse(&self, id: u64, failure: Failure) {
-        self.reply(id, Err::<(), _>(failure));
+    pub(super) fn refuse(&self, id: u64, failure: &Failure) {
+        self.send(Event::Reply { id, value: None, failure: Some(failure) });
     }
 
     /// Starts the handler of the consumer `client`.
@@ -125,15 +132,14 @@ impl Parent {
             return Err(Declined.into());
         }
         let id = self.next_call.fetch_add(1, Ordering::Relaxed);
-        let deliveries = messages.iter().map(Delivery::new).collect();
         let last_pong = self.pings.lock().last_pong;
         let start_by =
             last_pong.zip(messages.first()).map(|(pong, first)| pong.start_by(first.lease_remaining()));
-        let event: Event<'_> = Event::Call { call: id, client, deliveries, start_by };
+        let frame = Outgoing::Call { call: id, client, start_by, messages };
         let mut calls = self.calls.lock();
         let calls = calls.as_mut().ok_or(Declined)?;
-        self.outbox.push_at_most(&event, MAX_LINE_BYTES).map_err(|TooLong { bytes }| {
-            format!("the message has {bytes} bytes as JSON, which is too large for {}", self.name)
+        self.outbox.push(&frame).map_err(|TooLong { bytes }| {
+            format!("the message has {bytes} bytes, which is too large for {}", self.name)
         })?;
         let (aborted_sender, aborted) = oneshot::channel();
         let (ended_sender, ended) = oneshot::channel();
@@ -147,7 +153,7 @@ impl Parent {
             Interrupted::CancelledOnRequest => "request",
             _ => "lease",
         };
-        self.send(&Event::Abort { call: call.id, cause, reason: reason.to_string() });
+        self.send(Event::Abort { call: call.id, cause, reason: reason.to_string() });
     }
 
     pub(super) fn confirm_abort(&self, id: u64) {
@@ -169,48 +175,30 @@ impl Parent {
         self.calls.lock().take();
     }
 
-    fn send(&self, event: &Event<'_>) {
-        self.outbox.push(event);
+    fn send(&self, event: Event<'_>) {
+        // Only messages and the values of replies can be too long.
+        let _ = self.outbox.push(&Outgoing::Event(event));
     }
-}
-
-/// The length of a line that exceeds its limit.
-struct TooLong {
-    bytes: usize,
 }
 
 impl Outbox {
-    /// Adds the line of an event, however long it is.
-    fn push(&self, event: &Event<'_, impl Serialize>) {
-        let _ = self.push_at_most(event, usize::MAX);
-    }
-
-    /// Adds the line of an event, unless it has more than `max_bytes`.
-    fn push_at_most(&self, event: &Event<'_, impl Serialize>, max_bytes: usize) -> Result<(), TooLong> {
-        let mut lines = self.lines.lock();
-        let start = lines.len();
-        if start == 0 {
-            self.has_lines.notify_one();
+    fn push(&self, frame: &Outgoing<'_>) -> Result<(), TooLong> {
+        let mut frames = self.frames.lock();
+        if frames.is_empty() {
+            frames.reserve(OUTBOX_BYTES);
+            self.has_frames.notify_one();
         }
-        // It cannot fail: memory takes every write, and the keys of all maps are text.
-        let _ = serde_json::to_writer(&mut *lines, event);
-        let bytes = lines.len() - start;
-        if bytes > max_bytes {
-            lines.truncate(start);
-            return Err(TooLong { bytes });
-        }
-        lines.push(b'\n');
-        Ok(())
+        frame.append_to(&mut frames)
     }
 
     async fn write_to(self: Arc<Self>, mut output: Output) {
         loop {
-            self.has_lines.notified().await;
-            // The workers that are ready add their lines meanwhile, so that they share one write.
+            self.has_frames.notified().await;
+            // The workers that are ready add their frames meanwhile, so that they share one write.
             tokio::task::yield_now().await;
-            let lines = std::mem::take(&mut *self.lines.lock());
+            let frames = std::mem::take(&mut *self.frames.lock());
             // A write fails only when the parent has ended, which the reader notices too.
-            let _ = output.write_all(&lines).await;
+            let _ = output.write_all(&frames).await;
         }
     }
 }

@@ -12,7 +12,7 @@ use rsc_client::producer::ProducerBuilder;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::frames::Failure;
+use super::json::Failure;
 use super::parent::Parent;
 use super::wills::SharedWills;
 

@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use rsc_client::consumer::testing::{InspectionError, Inspector};
 use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::json;
 
-use super::frames::{Delivery, Failure};
+use super::frames::Answer;
+use super::json::Failure;
 
 #[derive(Deserialize)]
 pub(super) struct Inspection {
@@ -28,23 +29,20 @@ enum Question {
 }
 
 impl Inspection {
-    pub(super) async fn run(self) -> Result<Value, Failure> {
+    pub(super) async fn run(self) -> Result<Answer, Failure> {
         self.answer().await.map_err(|error| {
             Failure::new(if error.is_unknown_name() { "RejectedError" } else { "RscError" }, error)
         })
     }
 
-    async fn answer(self) -> Result<Value, InspectionError> {
+    async fn answer(self) -> Result<Answer, InspectionError> {
         let Inspection { redis, stream, group, question, .. } = self;
         let mut inspector = Inspector::connect(&redis, &stream, &group).await?;
         Ok(match question {
             Question::WaitUntilConsumed(timeout) => {
-                json!(inspector.wait_until_consumed(Duration::from_millis(timeout)).await?)
+                json!(inspector.wait_until_consumed(Duration::from_millis(timeout)).await?).into()
             }
-            Question::DeadLetters => {
-                let messages = inspector.dead_letters().await?;
-                messages.iter().map(|message| json!(Delivery::new(message))).collect()
-            }
+            Question::DeadLetters => Answer::DeadLetters(inspector.dead_letters().await?),
         })
     }
 }

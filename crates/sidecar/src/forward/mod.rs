@@ -33,7 +33,6 @@ use url::Url;
 use self::application::{Application, WAITING};
 use self::exchange::{Exchange, run_until_cancelled};
 use self::health::HealthCheck;
-pub(super) use self::request::Body;
 use super::secret::{SECRET_ENV, Secret};
 
 /// The delay before a stream whose member was rejected gets a new consumer.
