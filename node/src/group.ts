@@ -178,7 +178,8 @@ export class Group<T = unknown> implements AsyncDisposable {
       const log = new ClientLog(this.#options.logger, this.stream);
       this.#session = new Session(checkText("group", this.group), settings, log);
     }
-    return this.#session.call({ key: encodedKey, operation });
+    const jsonKey = typeof encodedKey === "string" ? encodedKey : { base64: encodedKey.toString("base64") };
+    return this.#session.call({ key: jsonKey, operation });
   }
 }
 

@@ -1,6 +1,9 @@
-// Converts messages to and from the JSON of docs/reference/sidecar.openapi.json.
+// Converts the messages of an application to and from those of the sidecar.
+
+import { isUtf8 } from "node:buffer";
 
 import { DecodeError, InvalidMessageError } from "./errors.js";
+import { entryIdOf } from "./frames.js";
 import * as json from "./json.js";
 
 /** Messages with the same key stay in order. An integer stands for its digits. */
@@ -71,17 +74,13 @@ export interface Message<T = unknown> {
 
 /** A message as the sidecar sends it. */
 export interface Delivery {
-  message: {
-    id: string;
-    entryId: string;
-    key: string | null;
-    keyBase64?: string;
-    shard: number;
-    deliveries: number;
-    fencingToken: number | null;
-    fields: Record<string, string>;
-    binaryFields: Record<string, string>;
-  };
+  id: string;
+  shard: number;
+  deliveryCount: number;
+  fencingToken: number | null;
+  key: Bytes | null;
+  /** If a name is repeated, its last value counts. */
+  fields: Outgoing["fields"];
   lastError: string | null;
   traceparent: string | null;
   tracestate: string | null;
@@ -114,24 +113,23 @@ class ReceivedMessage<T> implements Message<T> {
   readonly lastError: string | null;
   readonly traceparent: string | null;
   readonly tracestate: string | null;
-  readonly #raw: Delivery["message"];
+  readonly #raw: Delivery;
   readonly #call: SignalSource;
   #keyBytes: Uint8Array | undefined;
   #publishedAt: Date | undefined;
 
-  constructor(delivery: Delivery, call: SignalSource) {
-    const raw = delivery.message;
+  constructor(raw: Delivery, call: SignalSource) {
     this.#raw = raw;
     this.#call = call;
-    this.key = raw.key ?? this.keyBytes?.toString() ?? "";
+    this.key = raw.key?.toString() ?? "";
     this.id = raw.id;
-    this.entryId = raw.entryId;
+    this.entryId = entryIdOf(raw.id);
     this.shard = raw.shard;
-    this.deliveryCount = raw.deliveries;
+    this.deliveryCount = raw.deliveryCount;
     this.fencingToken = raw.fencingToken;
-    this.lastError = delivery.lastError;
-    this.traceparent = delivery.traceparent;
-    this.tracestate = delivery.tracestate;
+    this.lastError = raw.lastError;
+    this.traceparent = raw.traceparent;
+    this.tracestate = raw.tracestate;
     for (const { name, descriptor } of ReceivedMessage.#getters)
       Object.defineProperty(this, name, descriptor);
     try {
@@ -147,9 +145,8 @@ class ReceivedMessage<T> implements Message<T> {
   }
 
   get keyBytes(): Uint8Array | null {
-    const { key, keyBase64 } = this.#raw;
-    if (keyBase64 !== undefined) this.#keyBytes ??= Buffer.from(keyBase64, "base64");
-    else if (key !== null) this.#keyBytes ??= Buffer.from(key);
+    const { key } = this.#raw;
+    if (key !== null) this.#keyBytes ??= Buffer.from(key);
     return this.#keyBytes ?? null;
   }
 
@@ -163,25 +160,21 @@ class ReceivedMessage<T> implements Message<T> {
   }
 
   get fields(): Record<string, Uint8Array> {
-    const { fields, binaryFields } = this.#raw;
-    return Object.fromEntries([...toBytes(fields, "utf8"), ...toBytes(binaryFields, "base64")]);
+    return Object.fromEntries(this.#raw.fields.map(([name, value]) => [name, Buffer.from(value)]));
   }
 
   /** It is no method, so that a handler can destructure it. */
   readonly text = (name: string): string => {
-    const { fields, binaryFields } = this.#raw;
-    if (Object.hasOwn(fields, name)) return fields[name]!;
-    const problem = Object.hasOwn(binaryFields, name) ? "is not UTF-8" : "is missing";
+    const value = this.#raw.fields.findLast((field) => field[0] === name)?.[1];
+    if (typeof value === "string") return value;
+    if (value && isUtf8(value)) return value.toString();
+    const problem = value ? "is not UTF-8" : "is missing";
     throw new DecodeError(`the field "${name}" of message ${this.id} ${problem}`);
   };
 }
 
-function toBytes(fields: Record<string, string>, encoding: "utf8" | "base64") {
-  return Object.entries(fields).map(([name, value]) => [name, Buffer.from(value, encoding)] as const);
-}
-
-/** A key or the value of a field, as the sidecar expects it. */
-export type Bytes = string | { base64: string };
+/** A key or the value of a field. A string stands for its UTF-8. */
+export type Bytes = string | Buffer;
 
 /** A message as the sidecar expects it. */
 export interface Outgoing {
@@ -204,19 +197,6 @@ export function encode({ key, data, fields }: Content): Outgoing {
   return { key: encodeKey(key), fields: encoded };
 }
 
-/** Returns the key and the fields that a delivery of this content has. */
-export function encodeAsDelivered(content: Content) {
-  const { key, fields } = encode(content);
-  const textFields: Record<string, string> = Object.create(null);
-  const binaryFields: Record<string, string> = Object.create(null);
-  for (const [name, value] of fields) {
-    if (typeof value === "string") textFields[name] = value;
-    else binaryFields[name] = value.base64;
-  }
-  const keys = typeof key === "string" ? { key } : { key: null, keyBase64: key.base64 };
-  return { ...keys, fields: textFields, binaryFields };
-}
-
 /**
  * Returns the text that `publish` would store in the field `data`, and throws where `publish` would.
  *
@@ -230,16 +210,16 @@ export function encodeData(data: unknown): string {
 
 function encodeField(name: string, value: string | Uint8Array): Bytes {
   if (typeof value === "string") return value;
-  if (ArrayBuffer.isView(value)) return { base64: toBase64(value) };
+  if (ArrayBuffer.isView(value)) return asBuffer(value);
   throw new TypeError(`the field "${name}" must be a string or bytes`);
 }
 
 export function encodeKey(key: Key): Bytes {
   if (typeof key === "string" || typeof key === "bigint" || Number.isSafeInteger(key)) return `${key}`;
-  if (ArrayBuffer.isView(key)) return { base64: toBase64(key) };
+  if (ArrayBuffer.isView(key)) return asBuffer(key);
   throw new TypeError("key must be a string, an integer or bytes");
 }
 
-function toBase64(bytes: Uint8Array): string {
-  return Buffer.from(bytes.buffer, bytes.byteOffset, bytes.byteLength).toString("base64");
+function asBuffer(bytes: Uint8Array): Buffer {
+  return Buffer.from(bytes.buffer, bytes.byteOffset, bytes.byteLength);
 }

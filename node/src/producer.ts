@@ -9,21 +9,22 @@ import {
   SidecarError,
   UnavailableError,
 } from "./errors.js";
+import { type Failure, PublishCall, type TraceContext } from "./frames.js";
 import { ClientLog } from "./log.js";
 import { type Bytes, type Content, encode, type Fields, type Key, type Outgoing } from "./message.js";
 import { checkOptions, checkText, PRODUCER_OPTIONS, type ProducerOptions, Settings } from "./settings.js";
-import { type Failure, Sidecar, toError } from "./sidecar.js";
+import { Sidecar, toError } from "./sidecar.js";
 import { closedBeforeExit } from "./signals.js";
 import { currentTraceContext } from "./tracing.js";
 import type { Health } from "./types.js";
 
 /** The sidecar holds about this much of a producer's messages, and at least one call. Others wait here. */
 const WINDOW_BYTES = 16 << 20;
-/** The sidecar's memory for a message, in addition to its text. */
+/** The sidecar's memory for a message, in addition to its content. */
 const MESSAGE_OVERHEAD = 2_048;
 /** Limits the sidecar's memory for one call, and the length of its reply. */
 const MAX_CALL_BYTES = 1 << 30;
-const CALL_TOO_LARGE = "nothing was published: one call takes about 500 MiB or 500,000 messages at most";
+const CALL_TOO_LARGE = "nothing was published: one call takes 1 GiB or 500,000 messages at most";
 
 /** The location of a published message. */
 export interface Published {
@@ -43,7 +44,6 @@ export interface PublishOptions {
   tracestate?: string;
 }
 
-type TraceContext = Omit<PublishOptions, "fields">;
 type Result = Published | PublishError;
 type Reply = (Published | Failure)[];
 
@@ -88,9 +88,9 @@ export class Producer<T = unknown> implements AsyncDisposable {
    */
   async publish(key: Key, data: T, options: PublishOptions = {}): Promise<Published> {
     checkOptions(options, ["fields", "traceparent", "tracestate"]);
-    const message = toOutgoing({ key, data, fields: options.fields });
+    const call = toCall([{ key, data, fields: options.fields }]);
     const session = this.#open();
-    const [result] = await session.publish([message], traceContextOf(options, session.log));
+    const [result] = await session.publish(call, traceContextOf(options, session.log));
     if (result instanceof PublishError) throw result;
     return result!;
   }
@@ -109,9 +109,9 @@ export class Producer<T = unknown> implements AsyncDisposable {
         "messages must be an array or another synchronous iterable, such as [{ key, data }]",
       );
     }
-    const outgoing = Array.from(messages, toOutgoing);
+    const call = toCall(messages);
     const session = this.#open();
-    const results = await session.publish(outgoing, traceContextOf(options, session.log));
+    const results = await session.publish(call, traceContextOf(options, session.log));
     if (results.some((result) => result instanceof PublishError)) throw new BatchPublishError(results);
     return results as Published[];
   }
@@ -193,14 +193,14 @@ class Session {
   }
 
   /** Makes one call to the sidecar, and returns the result of each message. */
-  async publish(messages: Outgoing[], trace: TraceContext): Promise<Result[]> {
-    const sent = this.#lastSent.then(() => this.#send(messages, trace));
+  async publish(call: PublishCall, trace: TraceContext): Promise<Result[]> {
+    const sent = this.#lastSent.then(() => this.#send(call, trace));
     this.#lastSent = sent.catch(() => {});
     try {
       const { reply } = await sent;
       return (await reply).map((result) => ("class" in result ? (toError(result) as PublishError) : result));
     } catch (error) {
-      if (error instanceof PublishError) return messages.map(() => error);
+      if (error instanceof PublishError) return Array.from({ length: call.count }, () => error);
       throw error;
     }
   }
@@ -214,7 +214,7 @@ class Session {
     }));
   }
 
-  async #send(messages: Outgoing[], trace: TraceContext): Promise<{ reply: Promise<Reply> }> {
+  async #send(call: PublishCall, trace: TraceContext): Promise<{ reply: Promise<Reply> }> {
     const { sidecar } = this;
     await this.started.catch((error: unknown) => {
       // The end of the sidecar is reported below, as a failure that can be retried.
@@ -222,13 +222,12 @@ class Session {
     });
     await this.#waitUntilAtMost(WINDOW_BYTES);
     if (sidecar.error) throw new UnavailableError(`message not published: ${sidecar.error.message}`);
-    const bytes = messages.reduce((total, message) => total + sizeOf(message), 0);
+    const id = sidecar.nextId();
+    const frame = call.toFrame(id, this.id, trace);
+    const bytes = frame.reduce((total, part) => total + part.length, call.count * MESSAGE_OVERHEAD);
     if (bytes > MAX_CALL_BYTES) throw new InvalidMessageError(CALL_TOO_LARGE);
     this.#bytesInFlight += bytes;
-    const request = { id: sidecar.nextId(), client: this.id, messages, ...trace };
-    const reply = sidecar.request<Reply>("publish", request).catch((cause: unknown) => {
-      // The request is longer than a string can be.
-      if (cause instanceof RangeError) throw new InvalidMessageError(CALL_TOO_LARGE, { cause });
+    const reply = sidecar.requestWithFrame<Reply>(id, frame).catch((cause: unknown) => {
       if (!(cause instanceof SidecarError)) throw cause;
       throw new IndeterminateError(`message may have been published: ${cause.message}`, { cause });
     });
@@ -245,6 +244,13 @@ class Session {
   }
 }
 
+/** Encodes all messages before any is sent, so that one that cannot be encoded stops the whole call. */
+function toCall(messages: Iterable<Content>): PublishCall {
+  const call = new PublishCall();
+  for (const content of messages) call.add(toOutgoing(content));
+  return call;
+}
+
 function toOutgoing(content: Content): Outgoing {
   checkOptions(content, ["key", "data", "fields"], "message.");
   const message = encode(content);
@@ -253,14 +259,8 @@ function toOutgoing(content: Content): Outgoing {
   return message;
 }
 
-/** The sidecar cannot parse a request that has half of a surrogate pair. */
+/** Replacing half of a surrogate pair would make different keys equal. */
 function checkUnicode(bytes: Bytes): void {
   if (typeof bytes !== "string" || bytes.isWellFormed()) return;
   throw new InvalidMessageError("nothing was published: a key or field is not valid Unicode");
-}
-
-function sizeOf({ key, fields }: Outgoing): number {
-  const lengthOf = (bytes: Bytes) => (typeof bytes === "string" ? bytes : bytes.base64).length;
-  const fieldBytes = fields.reduce((total, [name, value]) => total + name.length + lengthOf(value), 0);
-  return MESSAGE_OVERHEAD + lengthOf(key) + fieldBytes;
 }

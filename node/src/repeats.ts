@@ -1,9 +1,7 @@
 // Calls a handler again with messages that it has handled, for `repeat` in the test helpers.
 
-import { isUtf8 } from "node:buffer";
-
 import { Declined, RscError } from "./errors.js";
-import { decode, encodeAsDelivered, type Message } from "./message.js";
+import { decode, encode, type Message } from "./message.js";
 
 /** How many of a key's earlier messages are repeated with a new one. */
 const EARLIER_MESSAGES = 2;
@@ -57,12 +55,15 @@ function keyOf({ keyBytes, shard }: Message<unknown>): string | number {
 /** Returns a new message, because the handler may have changed the data of the last one. */
 function nextDelivery<T>(handled: Handled<T>, signal: AbortSignal): Message<T> {
   handled.deliveryCount += 1;
-  const { key, keyBytes, id, entryId, shard, fencingToken, traceparent, tracestate } = handled.message;
-  const fields = Object.entries(handled.message.fields).map(([name, bytes]) => {
-    return [name, isUtf8(bytes) ? Buffer.from(bytes).toString() : bytes] as const;
-  });
-  const content = encodeAsDelivered({ key, fields: Object.fromEntries(fields) });
-  const message = { ...content, id, entryId, shard, deliveries: handled.deliveryCount, fencingToken };
-  const copy = decode<T>({ message, lastError: null, traceparent, tracestate }, { signal });
-  return Object.defineProperty(copy, "keyBytes", { value: keyBytes });
+  const { keyBytes, id, shard, fencingToken, traceparent, tracestate } = handled.message;
+  const { key, fields } = encode({ key: keyBytes ?? "", fields: handled.message.fields });
+  const properties = {
+    id,
+    shard,
+    deliveryCount: handled.deliveryCount,
+    fencingToken,
+    traceparent,
+    tracestate,
+  };
+  return decode<T>({ ...properties, key: keyBytes && key, fields, lastError: null }, { signal });
 }

@@ -1,5 +1,5 @@
 // Runs `rsc sidecar --child`, which all clients of this process share (ADR 0022).
-// docs/internals/child-process.md describes its descriptors, and the lines in both directions.
+// docs/internals/child-process.md describes its descriptors, and the frames in both directions.
 
 import { type ChildProcess, spawn } from "node:child_process";
 import type { Socket } from "node:net";
@@ -8,6 +8,7 @@ import { setImmediate as nextTurn } from "node:timers/promises";
 
 import { findProgram } from "./binary.js";
 import * as errors from "./errors.js";
+import { doneFrames, type Failure, type Frame, FrameSplitter, jsonFrame, Kind } from "./frames.js";
 import { type ClientLog, parseLine, route } from "./log.js";
 import type { Delivery, SignalSource } from "./message.js";
 import { Outbox } from "./outbox.js";
@@ -27,15 +28,8 @@ export type Receiver = (
   call: SignalSource,
 ) => Outcome | Promise<Outcome>;
 
-export interface Failure {
-  class: string;
-  message: string;
-  isRetryable: boolean;
-}
-
 type Event =
   | { type: "reply"; id: number; value: unknown; failure: Failure | null }
-  | { type: "call"; call: number; client: number; deliveries: Delivery[] }
   | { type: "abort"; call: number; cause: keyof typeof ABORT_ERRORS; reason: string };
 
 /** Creates the `reason` of a handler's signal, for each cause of an abort. */
@@ -113,7 +107,10 @@ export class Sidecar {
     // Node would close `stdin` as soon as the child exits, while handlers may still be running.
     if (this.#wills) this.#child.stdin = null;
     this.#wills?.unref();
-    readLines(this.#socket, (line) => this.#dispatch(JSON.parse(line) as Event));
+    const splitter = new FrameSplitter((frame) => this.#dispatch(frame));
+    this.#socket?.on("data", (chunk: Buffer) => splitter.add(chunk));
+    // The child's exit reports the cause.
+    this.#socket?.on("error", () => {});
     readLines(this.#stderr, (line) => route(parseLine(line), [...this.#logs]));
     this.#closed = new Promise<errors.SidecarError>((resolve) => {
       child.on("error", (cause) => {
@@ -124,7 +121,9 @@ export class Sidecar {
       });
     }).then((error) => this.#fail(error));
     const { version } = require("../package.json") as { version: string };
-    this.request("hello", { id: this.nextId(), name: "Node", version }).catch((error) => this.#fail(error));
+    const hello = { id: this.nextId(), name: "Node", version };
+    const greeting = Buffer.from(`${JSON.stringify({ hello })}\n`);
+    this.requestWithFrame(hello.id, [greeting]).catch((error) => this.#fail(error));
   }
 
   /** Returns the ID for a request. A client has that of the request that opens it. */
@@ -133,18 +132,27 @@ export class Sidecar {
   }
 
   /** Sends a request, which keeps the process alive until its reply. */
-  request<T>(type: string, body: { id: number } & Record<string, unknown>, receiver?: Receiver): Promise<T> {
+  async request<T>(
+    type: string,
+    body: { id: number } & Record<string, unknown>,
+    receiver?: Receiver,
+  ): Promise<T> {
+    return this.requestWithFrame(body.id, [jsonFrame({ [type]: body })], receiver);
+  }
+
+  /** Like {@link request}, with the parts of a frame. */
+  requestWithFrame<T>(id: number, parts: Uint8Array[], receiver?: Receiver): Promise<T> {
     return new Promise<unknown>((resolve, reject) => {
       if (this.error) return reject(this.error);
-      this.send(type, body);
-      this.#requests.set(body.id, { resolve, reject, receiver });
+      this.#outbox.send(...parts);
+      this.#requests.set(id, { resolve, reject, receiver });
       if (this.#requests.size === 1) this.#keepAlive(true);
     }) as Promise<T>;
   }
 
-  /** Sends a line, together with the others of this tick. The callers limit how many are unanswered. */
+  /** Sends a JSON frame, together with the others of this tick. The callers limit how many are unanswered. */
   send(type: string, body: object): void {
-    this.#outbox.send(`${JSON.stringify({ [type]: body })}\n`);
+    this.#outbox.send(jsonFrame({ [type]: body }));
   }
 
   async health(client: number): Promise<Health> {
@@ -202,16 +210,37 @@ export class Sidecar {
     this.#closeIfUnused();
   }
 
-  #dispatch(event: Event): void {
+  #dispatch(frame: Frame): void {
+    switch (frame.kind) {
+      case Kind.call: {
+        const id = frame.i64();
+        const client = frame.i64();
+        // Node asks for no pings, so `startBy` has no meaning.
+        frame.i64();
+        return this.#call(id, frame.deliveries(), this.#requests.get(client)?.receiver);
+      }
+      case Kind.published:
+        return this.#takeRequest(frame.i64())?.resolve(frame.results());
+      case Kind.deadLetters:
+        return this.#takeRequest(frame.i64())?.resolve(frame.deliveries());
+      case Kind.json:
+        return this.#dispatchEvent(frame.json() as Event);
+    }
+  }
+
+  #takeRequest(id: number): Request | undefined {
+    const request = this.#requests.get(id);
+    this.#requests.delete(id);
+    if (this.#requests.size === 0 && this.#clients > 0) this.#keepAlive(false);
+    return request;
+  }
+
+  #dispatchEvent(event: Event): void {
     switch (event.type) {
       case "reply": {
-        const request = this.#requests.get(event.id);
-        this.#requests.delete(event.id);
-        if (this.#requests.size === 0 && this.#clients > 0) this.#keepAlive(false);
+        const request = this.#takeRequest(event.id);
         return event.failure ? request?.reject(toError(event.failure)) : request?.resolve(event.value);
       }
-      case "call":
-        return this.#call(event.call, event.deliveries, this.#requests.get(event.client)?.receiver);
       case "abort": {
         const call = this.#calls.get(event.call);
         if (!call) return;
@@ -225,24 +254,22 @@ export class Sidecar {
   #call(id: number, deliveries: Delivery[], receiver: Receiver | undefined): void {
     const call = new Call();
     this.#calls.set(id, call);
-    // After a blocked event loop, the call's abort may be among the lines that have yet to be read.
+    // After a blocked event loop, the call's abort may be among the frames that have yet to be read.
     setImmediate(async () => {
       call.hasStarted = true;
       const outcome = receiver && !call.isAborted ? await receiver(this, deliveries, call) : { declined: 0 };
       this.#calls.delete(id);
       // A crash counts against each call whose end the child has not read. Only a first attempt can afford that.
-      if (outcome === "done" && deliveries.every(isFirstAttempt)) {
-        this.#outbox.collect(`{"ended":{"call":${id},"outcome":"done"}}\n`);
-      } else {
-        this.send("ended", { call: id, outcome });
-      }
+      if (outcome !== "done") this.send("ended", { call: id, outcome });
+      else if (deliveries.every(isFirstAttempt)) this.#outbox.collect(id);
+      else this.#outbox.send(doneFrames([id]));
       this.#closeIfUnused();
     });
   }
 }
 
-function isFirstAttempt({ message }: Delivery): boolean {
-  return message.deliveries === 1;
+function isFirstAttempt({ deliveryCount }: Delivery): boolean {
+  return deliveryCount === 1;
 }
 
 function spawnChild(program: string): ChildProcess {

@@ -6,7 +6,7 @@ import { type BatchHandler, Consumer, DEFAULT_MAX_MESSAGES } from "./consumer.js
 import { ConfigError, Declined, RejectedError, RscError } from "./errors.js";
 import { Group } from "./group.js";
 import { ClientLog } from "./log.js";
-import { type Content, decode, type Delivery, encodeAsDelivered, type Key, type Message } from "./message.js";
+import { type Content, decode, type Delivery, encode, type Key, type Message } from "./message.js";
 import { Producer, type Published, type PublishOptions } from "./producer.js";
 import { Repeater } from "./repeats.js";
 import { type RunningServers, startServers } from "./servers.js";
@@ -61,16 +61,17 @@ export function createMessage<T>(content: Content<T> & Partial<Properties>): Mes
     );
   }
   const id = `${entryId}@${shard}`;
-  const message = {
-    ...encodeAsDelivered(content),
+  const properties = {
     id,
-    entryId,
     shard,
-    deliveries: deliveryCount,
+    deliveryCount,
     fencingToken,
+    lastError,
+    traceparent: null,
+    tracestate: null,
   };
   const signal = content.signal ?? new AbortController().signal;
-  const decoded = decode<T>({ message, lastError, traceparent: null, tracestate: null }, { signal });
+  const decoded = decode<T>({ ...encode(content), ...properties }, { signal });
   return Object.defineProperty(decoded, "publishedAt", { value: content.publishedAt ?? decoded.publishedAt });
 }
 

@@ -1,4 +1,4 @@
-// When the lines for the child are written.
+// When the frames for the child are written.
 
 import assert from "node:assert/strict";
 import type { Socket } from "node:net";
@@ -8,35 +8,37 @@ import { setImmediate as nextTurn } from "node:timers/promises";
 
 import { Deployment } from "redis-stream-coordinator/testing";
 
+import { doneFrames } from "../dist/frames.js";
 import { Outbox } from "../dist/outbox.js";
 
 const nextTick = () => new Promise((resolve) => process.nextTick(resolve));
 
-test("collected lines wait for the end of the turn, another line, or a millisecond", async (context) => {
+test("collected successes wait for the end of the turn, another frame, or a millisecond", async (context) => {
   let now = 0;
   context.mock.method(performance, "now", () => now);
-  const writes: string[] = [];
+  const writes: Buffer[] = [];
   const socket = new Writable({
     writev(chunks, done) {
-      writes.push(chunks.map(({ chunk }) => chunk).join(""));
+      writes.push(Buffer.concat(chunks.map(({ chunk }) => chunk)));
       done();
     },
   });
   const outbox = new Outbox(socket as Socket);
-  const writesAfter = async (method: "send" | "collect", line: string) => {
-    outbox[method](line);
+  const writesAfter = async (method: "send" | "collect", call: number) => {
+    if (method === "send") outbox.send(doneFrames([call]));
+    else outbox.collect(call);
     await nextTick();
     return writes.splice(0);
   };
-  assert.deepEqual(await writesAfter("collect", "a"), ["a"]);
-  assert.deepEqual(await writesAfter("collect", "b"), []);
-  assert.deepEqual(await writesAfter("send", "c"), ["bc"]);
-  assert.deepEqual(await writesAfter("collect", "d"), []);
+  assert.deepEqual(await writesAfter("collect", 1), [doneFrames([1])]);
+  assert.deepEqual(await writesAfter("collect", 2), []);
+  assert.deepEqual(await writesAfter("send", 3), [doneFrames([2, 3])]);
+  assert.deepEqual(await writesAfter("collect", 4), []);
   now += 1;
-  assert.deepEqual(await writesAfter("collect", "e"), ["de"]);
-  assert.deepEqual(await writesAfter("collect", "f"), []);
+  assert.deepEqual(await writesAfter("collect", 5), [doneFrames([4, 5])]);
+  assert.deepEqual(await writesAfter("collect", 6), []);
   await nextTurn();
-  assert.deepEqual(writes, ["f"]);
+  assert.deepEqual(writes, [doneFrames([6])]);
 });
 
 test("only the success of a first attempt is collected", async (context) => {
