@@ -11,7 +11,7 @@ import java.util.concurrent.TimeUnit;
 import java.util.stream.Stream;
 import org.slf4j.MDC;
 
-/** One call of a handler, from its line until its thread has left the handler. */
+/** One call of a handler, from its frame until its thread has left the handler. */
 final class Call implements Runnable {
     static final String DONE = "done";
     static final Map<String, Long> NOT_STARTED = Map.of("declined", 0L);
@@ -28,21 +28,21 @@ final class Call implements Runnable {
     /** It is boxed in advance, so that removing the call from a map needs no memory. */
     final Long id;
 
-    final List<Wire.Delivery> deliveries;
+    final List<Delivery> deliveries;
     private final Child child;
     private final RscConsumer.Receiver receiver;
-    /** In milliseconds of {@link Child#now}, or {@code null} for any time. */
-    private final Long startBy;
+    /** In milliseconds of {@link Child#now}. */
+    private final long startBy;
     private volatile Cancellation cancellation;
     /** It is set only while the handler runs, so that no interrupt reaches the thread's next call. */
     private Thread thread;
 
-    Call(Child child, RscConsumer.Receiver receiver, Wire.Event event) {
-        this.id = event.call();
-        this.deliveries = event.deliveries();
+    Call(Child child, RscConsumer.Receiver receiver, long id, long startBy, List<Delivery> deliveries) {
+        this.id = id;
+        this.deliveries = deliveries;
         this.child = child;
         this.receiver = receiver;
-        this.startBy = event.startBy();
+        this.startBy = startBy;
     }
 
     Cancellation cancellation() {
@@ -108,9 +108,9 @@ final class Call implements Runnable {
         }
     }
 
-    /** After a freeze, the line that cancels this call may not have been read yet. */
+    /** After a freeze, the frame that cancels this call may not have been read yet. */
     private synchronized boolean begin() {
-        var isInTime = startBy == null || Child.now() < startBy;
+        var isInTime = Child.now() < startBy;
         if (cancellation == null && !child.hasFailed() && isInTime) {
             thread = Thread.currentThread();
         }
@@ -132,23 +132,18 @@ final class Call implements Runnable {
         }
         var isInShardOrder = receiver.isInShardOrder() || other.receiver.isInShardOrder();
         for (var own : deliveries) {
-            var message = own.message();
-            if (other.deliveries.stream().anyMatch(theirs -> overlap(message, theirs.message(), isInShardOrder))) {
+            if (other.deliveries.stream().anyMatch(theirs -> overlap(own, theirs, isInShardOrder))) {
                 return true;
             }
         }
         return false;
     }
 
-    private static boolean overlap(Wire.Entry one, Wire.Entry other, boolean isInShardOrder) {
-        if (isInShardOrder || !hasKey(one) || !hasKey(other)) {
+    private static boolean overlap(Delivery one, Delivery other, boolean isInShardOrder) {
+        if (isInShardOrder || one.key() == null || other.key() == null) {
             return one.shard() == other.shard();
         }
-        return Objects.equals(one.key(), other.key()) && Arrays.equals(one.keyBase64(), other.keyBase64());
-    }
-
-    private static boolean hasKey(Wire.Entry entry) {
-        return entry.key() != null || entry.keyBase64() != null;
+        return Arrays.equals(one.key(), other.key());
     }
 
     /** Returns an exception and its causes. */

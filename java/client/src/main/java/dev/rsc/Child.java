@@ -18,7 +18,7 @@ import java.util.concurrent.atomic.AtomicLong;
 /**
  * The process {@code rsc sidecar --child}, which all clients with the same program share.
  *
- * <p>Only this class's threads touch the pipes, so no interrupt can close one. The thread that reads the child's lines
+ * <p>Only this class's threads touch the pipes, so no interrupt can close one. The thread that reads the child's frames
  * completes the futures of {@link #request}, so their dependent stages must neither block nor run application code.
  */
 final class Child {
@@ -37,25 +37,17 @@ final class Child {
         void run() throws IOException, InterruptedException;
     }
 
-    /** A request that waits for its reply. */
-    private record Request<T>(Wire.ValueReader<T> reader, CompletableFuture<T> reply) {
-        void complete(Wire.Event event) throws IOException {
-            reply.complete(reader.read(event.parseValue()));
-        }
-    }
-
     final Log log = new Log();
     private final Process process;
     private final Optional<WillSocket> wills;
     private final AtomicInteger silentSeconds = new AtomicInteger();
-    /** It holds one line for each running call and open request. The consumers and the callers limit those. */
-    private final LineQueue lines = new LineQueue();
+    /** It holds one frame for each running call and open request. The consumers and the callers limit those. */
+    private final FrameQueue frames = new FrameQueue();
 
     private final AtomicLong lastId = new AtomicLong();
-    private final Map<Long, Request<?>> requests = new ConcurrentHashMap<>();
+    private final Map<Long, CompletableFuture<?>> requests = new ConcurrentHashMap<>();
     private final Map<Long, RscConsumer.Receiver> receivers = new ConcurrentHashMap<>();
     private final Map<Long, Call> calls = new ConcurrentHashMap<>();
-    private final long helloId = nextId();
     /** It is created in advance, because there may be no memory when it is needed. */
     private final ChildProcessException outOfMemory =
             ChildProcessException.ended("the rsc child process was ended, because the JVM is out of memory", null);
@@ -66,11 +58,11 @@ final class Child {
 
     private Child(Path program) throws IOException {
         var hello = new HashMap<String, Object>();
-        hello.putAll(Map.of("id", helloId, "name", "Java", "version", Program.version(), "wantsPings", true));
+        hello.putAll(Map.of("id", nextId(), "name", "Java", "version", Program.version(), "wantsPings", true));
         process = Program.start(program, "sidecar", "--child", "--stdio");
         wills = WillSocket.listen();
         wills.ifPresent(socket -> hello.put("willSocket", socket.path().toString()));
-        send("hello", hello);
+        send(Wire.greeting(hello));
     }
 
     /** Returns the running child, or starts one. Each call needs a {@link #release}. */
@@ -89,9 +81,9 @@ final class Child {
     private static Child start(Path program) {
         try {
             var child = new Child(program);
-            child.startThread("rsc-writer", child::writeLines);
+            child.startThread("rsc-writer", child::writeFrames);
             child.startThread("rsc-log", () -> child.log.forward(child.process.errorReader(UTF_8)));
-            child.startThread("rsc-reader", child::readEvents);
+            child.startThread("rsc-reader", child::readFrames);
             child.startThread("rsc-watchdog", child::watchForSilence);
             return child;
         } catch (IOException error) {
@@ -150,25 +142,35 @@ final class Child {
 
     void send(String type, Map<String, ?> body) {
         if (!hasFailed()) {
-            lines.add(Wire.encode(type, body));
+            send(Wire.jsonFrame(type, body));
         }
     }
 
-    CompletableFuture<JsonNode> request(String type, Map<String, ?> body) {
+    private void send(byte[] frame) {
+        if (!hasFailed()) {
+            frames.add(frame);
+        }
+    }
+
+    <T> CompletableFuture<T> request(String type, Map<String, ?> body) {
         return request(nextId(), type, body);
     }
 
-    CompletableFuture<JsonNode> request(long id, String type, Map<String, ?> body) {
-        return request(id, type, body, Wire::readTree);
-    }
-
-    <T> CompletableFuture<T> request(long id, String type, Map<String, ?> body, Wire.ValueReader<T> reader) {
+    <T> CompletableFuture<T> request(long id, String type, Map<String, ?> body) {
         var withId = new HashMap<String, Object>(body);
         withId.put("id", id);
+        return request(id, Wire.jsonFrame(type, withId));
+    }
+
+    /**
+     * @param <T> the type of the answer: a list of results for a publish, a list of {@link Delivery} for dead letters,
+     *     and otherwise {@link JsonNode}
+     */
+    <T> CompletableFuture<T> request(long id, byte[] frame) {
         var reply = new CompletableFuture<T>();
-        requests.put(id, new Request<>(reader, reply));
+        requests.put(id, reply);
         reply.whenComplete((value, error) -> requests.remove(id));
-        send(type, withId);
+        send(frame);
         if (hasFailed()) {
             reply.completeExceptionally(failure);
         }
@@ -178,7 +180,7 @@ final class Child {
     /** Runs a consumer. The reply comes when it has stopped. */
     CompletableFuture<JsonNode> consume(long id, Map<String, ?> body, RscConsumer.Receiver receiver) {
         receivers.put(id, receiver);
-        var reply = request(id, "consume", body);
+        var reply = this.<JsonNode>request(id, "consume", body);
         // Without memory, a dependent stage may never complete, so the consumer gets the reply itself.
         reply.whenComplete((report, error) -> receivers.remove(id));
         return reply;
@@ -192,7 +194,7 @@ final class Child {
     }
 
     private CompletableFuture<JsonNode> ask(String type, Map<String, ?> body) {
-        return request(type, body).orTimeout(ANSWER_TIMEOUT.toMillis(), TimeUnit.MILLISECONDS);
+        return this.<JsonNode>request(type, body).orTimeout(ANSWER_TIMEOUT.toMillis(), TimeUnit.MILLISECONDS);
     }
 
     /** Returns whether the current thread is running a handler of this consumer. */
@@ -215,7 +217,7 @@ final class Child {
         if (!Call.DONE.equals(outcome)) {
             send("ended", Map.of("call", call, "outcome", outcome));
         } else if (!hasFailed()) {
-            lines.add(Wire.encodeSuccess(call));
+            send(Wire.doneFrame(call));
         }
     }
 
@@ -267,12 +269,12 @@ final class Child {
         }
     }
 
-    private void writeLines() throws InterruptedException {
+    private void writeFrames() throws InterruptedException {
         try {
             var output = process.getOutputStream();
-            for (var line = lines.take(); line != null; line = lines.take()) {
-                output.write(line);
-                if (lines.isEmpty()) {
+            for (var frame = frames.take(); frame != null; frame = frames.take()) {
+                output.write(frame);
+                if (frames.isEmpty()) {
                     output.flush();
                 }
             }
@@ -281,58 +283,88 @@ final class Child {
         }
     }
 
-    private void readEvents() throws IOException, InterruptedException {
-        var json = Wire.JSON.createParser(process.getInputStream());
-        while (!hasFailed() && json.nextToken() != null) {
-            var event = Wire.Event.read(json);
-            silentSeconds.set(0);
-            switch (event.type()) {
-                case "reply" -> complete(event);
-                case "call" -> startCall(event);
-                case "abort" -> abort(event);
-                case "ping" -> send("pong", Map.of("at", now()));
-                default -> throw new IOException("unknown line of type " + event.type());
+    private void readFrames() throws IOException, InterruptedException {
+        var frame = new FrameReader(process.getInputStream());
+        var greeting = frame.readGreeting();
+        if (greeting != null) {
+            acceptGreeting(greeting);
+            while (!hasFailed() && frame.next()) {
+                silentSeconds.set(0);
+                dispatch(frame);
             }
         }
         fail(ChildProcessException.ended("the rsc child process ended with exit code " + process.waitFor(), null));
     }
 
-    private void complete(Wire.Event reply) throws IOException {
-        var error = reply.failure();
-        var request = requests.get(reply.id());
-        if (reply.id() == helloId && error != null) {
-            fail(error);
-        } else if (reply.id() == helloId && wills.isPresent()) {
+    private void acceptGreeting(JsonNode reply) throws IOException {
+        if (reply.hasNonNull("failure")) {
+            fail(Wire.toException(reply.get("failure")));
+        } else if (wills.isPresent()) {
             wills.get().accept();
-        } else if (request != null && error != null) {
-            request.reply().completeExceptionally(error);
-        } else if (request != null) {
-            request.complete(reply);
         }
     }
 
-    private void startCall(Wire.Event event) {
-        var receiver = receivers.get(event.client());
+    private void dispatch(FrameReader frame) throws IOException {
+        switch (frame.kind()) {
+            case Wire.CALL_FRAME -> startCall(frame);
+            case Wire.PUBLISHED_FRAME -> answer(frame.int64(), PublishCall.readResults(frame));
+            case Wire.DEAD_LETTERS_FRAME -> answer(frame.int64(), Delivery.readList(frame));
+            case Wire.JSON_FRAME -> dispatch(frame.json());
+            default -> throw new IOException("unknown frame of kind " + frame.kind());
+        }
+    }
+
+    private void dispatch(JsonNode event) throws IOException {
+        switch (event.path("type").asText()) {
+            case "reply" -> complete(event);
+            case "abort" -> abort(event.path("call").asLong(), event.path("cause").asText());
+            case "ping" -> send("pong", Map.of("at", now()));
+            default -> throw new IOException("unknown event of type " + event.path("type"));
+        }
+    }
+
+    private void complete(JsonNode reply) {
+        var id = reply.path("id").asLong();
+        var request = requests.get(id);
+        if (request != null && reply.hasNonNull("failure")) {
+            request.completeExceptionally(Wire.toException(reply.get("failure")));
+        } else {
+            answer(id, reply.get("value"));
+        }
+    }
+
+    @SuppressWarnings("unchecked")
+    private <T> void answer(long id, T value) {
+        var request = (CompletableFuture<T>) requests.get(id);
+        if (request != null) {
+            request.complete(value);
+        }
+    }
+
+    private void startCall(FrameReader frame) {
+        var id = frame.int64();
+        var receiver = receivers.get(frame.int64());
         if (receiver == null) {
-            sendOutcome(event.call(), Call.NOT_STARTED);
+            sendOutcome(id, Call.NOT_STARTED);
             return;
         }
-        var call = new Call(this, receiver, event);
+        var startBy = frame.int64();
+        var call = new Call(this, receiver, id, startBy, Delivery.readList(frame));
         calls.put(call.id, call);
         receiver.threads().start(call);
     }
 
-    private void abort(Wire.Event event) {
-        var call = calls.get(event.call());
+    private void abort(long id, String cause) {
+        var call = calls.get(id);
         if (call == null) {
             return;
         }
-        var reason = switch (event.cause()) {
+        var reason = switch (cause) {
             case "timeout" -> Cancellation.TIMEOUT;
             case "request" -> Cancellation.REQUEST;
             default -> Cancellation.SHARD_LOST;
         };
-        if (event.cause().equals("frozen")) {
+        if (cause.equals("frozen")) {
             call.abandon(reason);
         } else {
             call.cancel(reason);
@@ -367,13 +399,13 @@ final class Child {
         if (failure == null) {
             failure = toFailure(cause);
         }
-        lines.close();
+        frames.close();
         for (var call : calls.values()) {
             call.abandon(Cancellation.CHILD_PROCESS_ENDED);
         }
         SHARED.values().remove(this);
         for (var request : requests.values()) {
-            request.reply().completeExceptionally(failure);
+            request.completeExceptionally(failure);
         }
         hasEndedDependents = true;
     }

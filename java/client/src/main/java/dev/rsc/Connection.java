@@ -1,7 +1,7 @@
 package dev.rsc;
 
-import com.fasterxml.jackson.databind.JsonNode;
 import java.util.HashMap;
+import java.util.List;
 import java.util.Map;
 import java.util.Set;
 import java.util.concurrent.CompletableFuture;
@@ -89,15 +89,21 @@ final class Connection implements AutoCloseable {
     }
 
     /** Sends a request of this client, for which {@link #close} waits. */
-    CompletableFuture<JsonNode> request(String requestType, Map<String, ?> body) {
-        return request(requestType, body, Wire::readTree);
-    }
-
-    <T> CompletableFuture<T> request(String requestType, Map<String, ?> body, Wire.ValueReader<T> reader) {
+    <T> CompletableFuture<T> request(String requestType, Map<String, ?> body) {
         var current = open();
         var withClient = new HashMap<String, Object>(body);
         withClient.put("client", current.id());
-        var reply = current.child().request(current.child().nextId(), requestType, withClient, reader);
+        return track(current.child().request(requestType, withClient));
+    }
+
+    /** Like {@link #request}, for a producer's call. */
+    CompletableFuture<List<BatchPublishException.Result>> publish(PublishCall call) {
+        var current = open();
+        var id = current.child().nextId();
+        return track(current.child().request(id, call.toFrame(id, current.id())));
+    }
+
+    private <T> CompletableFuture<T> track(CompletableFuture<T> reply) {
         pending.add(reply);
         return reply.whenComplete((value, error) -> pending.remove(reply));
     }

@@ -4,35 +4,35 @@ import java.util.ArrayDeque;
 import java.util.Queue;
 
 /**
- * The lines that wait for the writer.
+ * The frames that wait for the writer.
  *
  * <p>It uses a monitor, because an {@code OutOfMemoryError} can leave the lock of a {@code BlockingQueue} unusable.
  */
-final class LineQueue {
-    private final Queue<byte[]> lines = new ArrayDeque<>();
+final class FrameQueue {
+    private final Queue<byte[]> frames = new ArrayDeque<>();
     private boolean isClosed;
 
-    synchronized void add(byte[] line) {
-        lines.add(line);
+    synchronized void add(byte[] frame) {
+        frames.add(frame);
         notifyAll();
     }
 
-    /** Waits for a line. Returns {@code null} once the queue is closed. */
+    /** Waits for a frame. Returns {@code null} once the queue is closed. */
     synchronized byte[] take() throws InterruptedException {
-        while (lines.isEmpty() && !isClosed) {
+        while (frames.isEmpty() && !isClosed) {
             wait();
         }
-        return isClosed ? null : lines.remove();
+        return isClosed ? null : frames.remove();
     }
 
     synchronized boolean isEmpty() {
-        return lines.isEmpty();
+        return frames.isEmpty();
     }
 
-    /** Drops the lines that are left. */
+    /** Drops the frames that are left. */
     synchronized void close() {
         isClosed = true;
-        lines.clear();
+        frames.clear();
         notifyAll();
     }
 }

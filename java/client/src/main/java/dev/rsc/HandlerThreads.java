@@ -27,7 +27,7 @@ final class HandlerThreads<C extends Runnable> {
 
     private final ThreadFactory factory;
     private final BiConsumer<C, Throwable> onFailure;
-    /** Starts the threads. The factory is the application's code, which must not delay the child's lines. */
+    /** Starts the threads. The factory is the application's code, which must not delay the child's frames. */
     private final ThreadPoolExecutor starter;
 
     // The monitor guards the fields below. An OutOfMemoryError can break a Lock and lose the elements of an

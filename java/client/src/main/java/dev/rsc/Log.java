@@ -30,13 +30,11 @@ final class Log {
     private final List<Failure> failures = new ArrayList<>();
 
     /** Keeps a handler's exception, so that the line about it has the stack trace and the MDC, such as a trace ID. */
-    synchronized void rememberFailure(String stream, String group, List<Wire.Delivery> deliveries, Throwable error) {
+    synchronized void rememberFailure(String stream, String group, List<Delivery> deliveries, Throwable error) {
         if (failures.size() == MAX_WAITING_FAILURES) {
             failures.remove(0);
         }
-        var messages = deliveries.stream()
-                .map(Wire.Delivery::message)
-                .map(message -> stream + ":" + message.shard() + "/" + message.entryId());
+        var messages = deliveries.stream().map(message -> stream + ":" + message.shard() + "/" + message.entryId());
         failures.add(new Failure(group, messages.collect(Collectors.toSet()), error, MDC.getCopyOfContextMap()));
     }
 

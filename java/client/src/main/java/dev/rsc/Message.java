@@ -2,10 +2,10 @@ package dev.rsc;
 
 import static java.nio.charset.StandardCharsets.UTF_8;
 
-import com.fasterxml.jackson.databind.JsonNode;
 import java.io.IOException;
-import java.io.UncheckedIOException;
 import java.lang.reflect.Type;
+import java.nio.ByteBuffer;
+import java.nio.charset.CharacterCodingException;
 import java.time.Instant;
 import java.util.List;
 import java.util.Map;
@@ -25,16 +25,14 @@ public final class Message<T> {
     /** Gives each test message a new ID, because an idempotent handler would skip a second one with the same. */
     private static final AtomicLong NEXT_SEQUENCE = new AtomicLong();
 
-    private final Wire.Delivery delivery;
-    private final Wire.Entry entry;
+    private final Delivery delivery;
     private final Codec codec;
     private final Type type;
     private final Supplier<Cancellation> cancellation;
     private T payload;
 
-    Message(Wire.Delivery delivery, Codec codec, Type type, Supplier<Cancellation> cancellation) {
+    Message(Delivery delivery, Codec codec, Type type, Supplier<Cancellation> cancellation) {
         this.delivery = delivery;
-        this.entry = delivery.message();
         this.codec = codec;
         this.type = type;
         this.cancellation = cancellation;
@@ -43,36 +41,28 @@ public final class Message<T> {
     /** Creates a message for a unit test of a handler. It needs no server, and has a new ID and no fields. */
     public static <T> Message<T> of(String key, T payload) {
         var entryId = System.currentTimeMillis() + "-" + NEXT_SEQUENCE.getAndIncrement();
-        var entry = new Wire.Entry(entryId + "@0", entryId, key, null, 0, 1, 1L, Map.of(), Map.of());
-        var delivery = new Wire.Delivery(entry, null, null, null);
+        var keyBytes = key == null ? null : key.getBytes(UTF_8);
+        var delivery = new Delivery(entryId + "@0", 0, 1, 1, keyBytes, null, null, null, Map.of());
         var message = new Message<T>(delivery, JsonCodec.DEFAULT, payload.getClass(), () -> null);
         message.payload = payload;
         return message;
     }
 
-    /** Converts a reply that lists dead letters. */
-    static <T> List<Message<T>> listOf(JsonNode deliveries, Codec codec, Class<T> type) {
-        try (var json = deliveries.traverse()) {
-            json.nextToken();
-            return Wire.Delivery.readList(json).stream()
-                    .map(delivery -> new Message<T>(delivery, codec, type, () -> null))
-                    .toList();
-        } catch (IOException error) {
-            throw new UncheckedIOException(error);
-        }
+    /** Converts an answer that lists dead letters. */
+    static <T> List<Message<T>> listOf(List<Delivery> deliveries, Codec codec, Class<T> type) {
+        return deliveries.stream()
+                .map(delivery -> new Message<T>(delivery, codec, type, () -> null))
+                .toList();
     }
 
     /** Returns the key as UTF-8 text. It is empty if the message has none. */
     public String key() {
-        return entry.key() != null ? entry.key() : keyBytes().map(bytes -> new String(bytes, UTF_8)).orElse("");
+        return delivery.key() == null ? "" : new String(delivery.key(), UTF_8);
     }
 
     /** Returns the exact key. */
     public Optional<byte[]> keyBytes() {
-        if (entry.key() != null) {
-            return Optional.of(entry.key().getBytes(UTF_8));
-        }
-        return Optional.ofNullable(entry.keyBase64()).map(byte[]::clone);
+        return Optional.ofNullable(delivery.key()).map(byte[]::clone);
     }
 
     /**
@@ -85,13 +75,10 @@ public final class Message<T> {
         if (payload != null) {
             return payload;
         }
-        var text = entry.fields().get(DATA);
-        var data = text != null ? text.getBytes(UTF_8) : entry.binaryFields().get(DATA);
-        if (data == null) {
-            throw fieldError(DATA, "is missing");
-        }
+        // The codec or the handler may change it.
+        var data = field(DATA).clone();
         try {
-            payload = (T) (type == byte[].class ? data.clone() : codec.decode(data, type));
+            payload = (T) (type == byte[].class ? data : codec.decode(data, type));
             return payload;
         } catch (IOException | RuntimeException error) {
             var reason = error instanceof DecodeException ? error.getMessage() : error.getClass().getSimpleName();
@@ -118,8 +105,7 @@ public final class Message<T> {
     /** Returns all raw fields, including {@code data}. */
     public Map<String, byte[]> fields() {
         var fields = new TreeMap<String, byte[]>();
-        entry.fields().forEach((name, text) -> fields.put(name, text.getBytes(UTF_8)));
-        entry.binaryFields().forEach((name, bytes) -> fields.put(name, bytes.clone()));
+        delivery.fields().forEach((name, bytes) -> fields.put(name, bytes.clone()));
         return fields;
     }
 
@@ -129,11 +115,19 @@ public final class Message<T> {
      * @throws DecodeException if it is missing or is not UTF-8
      */
     public String text(String name) {
-        var text = entry.fields().get(name);
-        if (text == null) {
-            throw fieldError(name, entry.binaryFields().containsKey(name) ? "is not UTF-8" : "is missing");
+        try {
+            return UTF_8.newDecoder().decode(ByteBuffer.wrap(field(name))).toString();
+        } catch (CharacterCodingException binary) {
+            throw fieldError(name, "is not UTF-8");
         }
-        return text;
+    }
+
+    private byte[] field(String name) {
+        var value = delivery.fields().get(name);
+        if (value == null) {
+            throw fieldError(name, "is missing");
+        }
+        return value;
     }
 
     /**
@@ -141,16 +135,16 @@ public final class Message<T> {
      * {@code 1796000000000-0@3}. A retry or a replay keeps it. A second publish or a redrive gets a new one.
      */
     public String id() {
-        return entry.id();
+        return delivery.id();
     }
 
     /** Returns the ID that Redis and the log use, such as {@code 1796000000000-0}. Other shards can have it too. */
     public String entryId() {
-        return entry.entryId();
+        return delivery.entryId();
     }
 
     public int shard() {
-        return entry.shard();
+        return delivery.shard();
     }
 
     /** Returns when Redis stored the message. A redriven message has the time of its redrive. */
@@ -160,12 +154,12 @@ public final class Message<T> {
 
     /** Returns the number of deliveries, including this one. */
     public long deliveryCount() {
-        return entry.deliveries();
+        return delivery.deliveryCount();
     }
 
     /** Returns a number that is higher than that of any former owner of the key. A dead letter has none. */
     public OptionalLong fencingToken() {
-        return entry.fencingToken() == null ? OptionalLong.empty() : OptionalLong.of(entry.fencingToken());
+        return delivery.fencingToken() < 0 ? OptionalLong.empty() : OptionalLong.of(delivery.fencingToken());
     }
 
     /** Returns the error of the previous attempt. */
@@ -191,18 +185,7 @@ public final class Message<T> {
 
     /** Returns this message as a further delivery within the call of {@code current}, with a payload of its own. */
     Message<T> redelivered(Message<T> current) {
-        var again = new Wire.Entry(
-                id(),
-                entryId(),
-                entry.key(),
-                entry.keyBase64(),
-                shard(),
-                deliveryCount() + 1,
-                entry.fencingToken(),
-                entry.fields(),
-                entry.binaryFields());
-        var repeated = new Wire.Delivery(again, null, delivery.traceparent(), delivery.tracestate());
-        return new Message<>(repeated, codec, type, current.cancellation);
+        return new Message<>(delivery.repeated(), codec, type, current.cancellation);
     }
 
     private DecodeException fieldError(String name, String problem) {

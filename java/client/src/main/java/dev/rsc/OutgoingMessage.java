@@ -46,7 +46,7 @@ public final class OutgoingMessage {
         if (payload != null && name.equals("data")) {
             throw new InvalidMessageException("pass either a payload or a field named \"data\", not both");
         }
-        // The line to the child would have a question mark in place of half a surrogate pair.
+        // The frame to the child would have a question mark in place of half a surrogate pair.
         Wire.utf8(name);
         var changed = new LinkedHashMap<>(fields);
         changed.put(name, value.clone());

@@ -1,14 +1,9 @@
 package dev.rsc;
 
-import static java.nio.charset.StandardCharsets.US_ASCII;
+import static java.nio.charset.StandardCharsets.UTF_8;
 
-import com.fasterxml.jackson.core.JsonGenerator;
-import com.fasterxml.jackson.core.JsonParser;
-import com.fasterxml.jackson.core.JsonToken;
-import com.fasterxml.jackson.databind.JsonSerializable;
-import com.fasterxml.jackson.databind.SerializerProvider;
-import com.fasterxml.jackson.databind.jsontype.TypeSerializer;
 import java.io.IOException;
+import java.nio.ByteBuffer;
 import java.util.ArrayList;
 import java.util.HashMap;
 import java.util.List;
@@ -17,42 +12,48 @@ import java.util.Objects;
 import java.util.concurrent.CompletionStage;
 import java.util.concurrent.Future;
 
-/**
- * The messages of one {@code publish} request, and the results in its reply.
- *
- * <p>It writes and reads them token by token, because a map or a tree for each message would limit a batch's rate.
- */
-final class PublishCall extends JsonSerializable.Base {
+/** The messages of one {@code publish} frame, and the results in its answer. */
+final class PublishCall {
     /** The child's memory for a message, in addition to its content. */
-    private static final int MESSAGE_OVERHEAD = 2_048;
+    private static final long MESSAGE_OVERHEAD = 2_048;
 
     private static final long MAX_BYTES = 1 << 30;
-    private static final String DATA = "data";
+    private static final byte[] DATA = "data".getBytes(UTF_8);
+    private static final int RESULT_FAILED = 1;
 
     /** @param data the encoded payload, or {@code null} */
     private record Encoded(OutgoingMessage message, byte[] data) {}
 
     private final List<Encoded> messages = new ArrayList<>();
-    private final TraceContext traceContext;
-    private long bytes;
+    private final byte[] traceparent;
+    private final byte[] tracestate;
+    /** It starts with the two IDs and the number of messages. */
+    private long bodyBytes = 2 * Long.BYTES + Integer.BYTES;
 
     /** @throws InvalidMessageException if a payload cannot be encoded, or the messages do not fit into one call */
     PublishCall(List<OutgoingMessage> outgoing, Codec codec) {
         for (var message : outgoing) {
             var encoded = new Encoded(message, encodePayload(message.payload, codec));
             messages.add(encoded);
-            bytes += bytesOf(encoded);
+            bodyBytes += sizeOf(encoded);
         }
-        if (bytes > MAX_BYTES) {
+        var traceContext = messages.isEmpty() ? null : messages.getFirst().message().traceContext;
+        traceparent = traceContext == null ? null : encodeOptional(traceContext.traceparent());
+        tracestate = traceContext == null ? null : encodeOptional(traceContext.tracestate());
+        bodyBytes += sizeOf(traceparent) + sizeOf(tracestate);
+        if (bytes() > MAX_BYTES) {
             throw new InvalidMessageException(
                     "nothing was published: one call takes 1 GiB or 500,000 messages at most");
         }
-        traceContext = messages.isEmpty() ? null : messages.get(0).message().traceContext;
         for (var encoded : messages) {
             if (!Objects.equals(encoded.message().traceContext, traceContext)) {
                 throw new InvalidMessageException("nothing was published: the messages have different trace contexts");
             }
         }
+    }
+
+    private static byte[] encodeOptional(String text) {
+        return text == null ? null : text.getBytes(UTF_8);
     }
 
     private static byte[] encodePayload(Object payload, Codec codec) {
@@ -75,15 +76,20 @@ final class PublishCall extends JsonSerializable.Base {
         }
     }
 
-    private static long bytesOf(Encoded encoded) {
-        long bytes = MESSAGE_OVERHEAD + (long) encoded.message().key.length;
+    /** Returns the number of bytes that {@link #write(ByteBuffer, Encoded)} writes. */
+    private static long sizeOf(Encoded encoded) {
+        long bytes = sizeOf(encoded.message().key) + Integer.BYTES;
         if (encoded.data() != null) {
-            bytes += DATA.length() + (long) encoded.data().length;
+            bytes += sizeOf(DATA) + sizeOf(encoded.data());
         }
         for (var field : encoded.message().fields.entrySet()) {
-            bytes += field.getKey().length() + (long) field.getValue().length;
+            bytes += sizeOf(field.getKey().getBytes(UTF_8)) + sizeOf(field.getValue());
         }
         return bytes;
+    }
+
+    private static long sizeOf(byte[] value) {
+        return Integer.BYTES + (value == null ? 0L : value.length);
     }
 
     int size() {
@@ -92,112 +98,67 @@ final class PublishCall extends JsonSerializable.Base {
 
     /** Returns about how much memory the child needs for the messages. */
     long bytes() {
-        return bytes;
+        return bodyBytes + MESSAGE_OVERHEAD * messages.size();
     }
 
-    /** Returns the body of the request. */
-    Map<String, Object> body() {
-        var body = new HashMap<String, Object>();
-        body.put("messages", this);
-        if (traceContext != null) {
-            body.put("traceparent", traceContext.traceparent());
-            body.put("tracestate", traceContext.tracestate());
-        }
-        return body;
-    }
-
-    @Override
-    public void serialize(JsonGenerator json, SerializerProvider provider) throws IOException {
-        json.writeStartArray();
+    byte[] toFrame(long id, long client) {
+        var frame = Wire.startFrame(Wire.PUBLISH_FRAME, (int) bodyBytes).putLong(id).putLong(client);
+        write(frame, traceparent);
+        write(frame, tracestate);
+        frame.putInt(messages.size());
         for (var encoded : messages) {
-            writeMessage(json, encoded);
+            write(frame, encoded);
         }
-        json.writeEndArray();
+        return frame.array();
     }
 
-    @Override
-    public void serializeWithType(JsonGenerator json, SerializerProvider provider, TypeSerializer types)
-            throws IOException {
-        serialize(json, provider);
-    }
-
-    private static void writeMessage(JsonGenerator json, Encoded encoded) throws IOException {
-        json.writeStartObject();
-        json.writeFieldName("key");
-        writeBytes(json, encoded.message().key);
-        json.writeArrayFieldStart("fields");
+    private static void write(ByteBuffer frame, Encoded encoded) {
+        var fields = encoded.message().fields;
+        write(frame, encoded.message().key);
+        frame.putInt(fields.size() + (encoded.data() == null ? 0 : 1));
         if (encoded.data() != null) {
-            writeField(json, DATA, encoded.data());
+            write(frame, DATA);
+            write(frame, encoded.data());
         }
-        for (var field : encoded.message().fields.entrySet()) {
-            writeField(json, field.getKey(), field.getValue());
+        for (var field : fields.entrySet()) {
+            write(frame, field.getKey().getBytes(UTF_8));
+            write(frame, field.getValue());
         }
-        json.writeEndArray();
-        json.writeEndObject();
     }
 
-    private static void writeField(JsonGenerator json, String name, byte[] value) throws IOException {
-        json.writeStartArray();
-        json.writeString(name);
-        writeBytes(json, value);
-        json.writeEndArray();
-    }
-
-    /** The child reads text faster than base64. */
-    private static void writeBytes(JsonGenerator json, byte[] value) throws IOException {
-        if (isPrintableAscii(value)) {
-            json.writeString(new String(value, US_ASCII));
-            return;
+    private static void write(ByteBuffer frame, byte[] value) {
+        if (value == null) {
+            frame.putInt(Wire.ABSENT);
+        } else {
+            frame.putInt(value.length).put(value);
         }
-        json.writeStartObject();
-        json.writeBinaryField("base64", value);
-        json.writeEndObject();
     }
 
-    /** Other bytes may be invalid UTF-8, or take six characters each in JSON. */
-    private static boolean isPrintableAscii(byte[] value) {
-        for (var character : value) {
-            if (character < ' ' || character > '~') {
-                return false;
-            }
-        }
-        return true;
-    }
-
-    /** Reads the value of the reply, which has a result for each message. */
-    static List<BatchPublishException.Result> readResults(JsonParser json) throws IOException {
-        var results = new ArrayList<BatchPublishException.Result>();
-        while (json.nextToken() == JsonToken.START_OBJECT) {
-            results.add(readResult(json));
+    /** Reads the result of each message from a {@code published} frame. */
+    static List<BatchPublishException.Result> readResults(FrameReader frame) throws IOException {
+        int count = frame.int32();
+        var results = new ArrayList<BatchPublishException.Result>(count);
+        var streamKeys = new HashMap<Integer, String>();
+        for (int index = 0; index < count; index++) {
+            results.add(readResult(frame, streamKeys));
         }
         return results;
     }
 
-    /** A result has the fields of either a {@link Published} or a failure. */
-    private static BatchPublishException.Result readResult(JsonParser json) throws IOException {
-        int shard = 0;
-        String streamKey = null;
-        String id = null;
-        String entryId = null;
-        String errorClass = null;
-        String message = null;
-        boolean isRetryable = false;
-        while (Wire.nextField(json)) {
-            switch (json.currentName()) {
-                case "shard" -> shard = json.getIntValue();
-                case "streamKey" -> streamKey = json.getText();
-                case "id" -> id = json.getText();
-                case "entryId" -> entryId = json.getText();
-                case "class" -> errorClass = json.getText();
-                case "message" -> message = json.getText();
-                case "isRetryable" -> isRetryable = json.getBooleanValue();
-                default -> json.skipChildren();
-            }
-        }
-        if (errorClass != null) {
-            var failure = (PublishException) Wire.toException(errorClass, message, isRetryable);
+    /** @param streamKeys those of the frame's earlier results, by shard */
+    private static BatchPublishException.Result readResult(FrameReader frame, Map<Integer, String> streamKeys)
+            throws IOException {
+        if (frame.int8() == RESULT_FAILED) {
+            var failure = (PublishException) Wire.toException(Wire.JSON.readTree(frame.bytes()));
             return new BatchPublishException.Result(null, failure);
         }
-        return new BatchPublishException.Result(new Published(shard, streamKey, id, entryId), null);
+        var id = frame.text();
+        var shard = frame.int32();
+        var streamKey = frame.text();
+        if (streamKey != null) {
+            streamKeys.put(shard, streamKey);
+        }
+        var published = new Published(shard, streamKeys.get(shard), id, Wire.entryIdOf(id));
+        return new BatchPublishException.Result(published, null);
     }
 }

@@ -154,10 +154,10 @@ public final class RscGroup implements AutoCloseable {
 
         /** Publishes its dead letters again, for this group only and after any newer messages. Returns their number. */
         public long redrive() {
-            return call("redrive").asLong();
+            return this.<JsonNode>call("redrive").asLong();
         }
 
-        private JsonNode call(Object operation) {
+        private <T> T call(Object operation) {
             return Wire.await(connection.request("key", Map.of("key", key, "operation", operation)));
         }
     }

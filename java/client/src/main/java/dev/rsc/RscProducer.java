@@ -21,7 +21,7 @@ import java.util.function.Supplier;
 public final class RscProducer implements AutoCloseable {
     /** The child holds about this much of a producer's messages, and at least one call. Other calls wait. */
     private static final int WINDOW_BYTES = 16 << 20;
-    /** Runs the stages that an application adds to a future, which must not delay the child's lines. */
+    /** Runs the stages that an application adds to a future, which must not delay the child's frames. */
     private static final Executor CALLBACKS = new ForkJoinPool(
             Math.max(2, Runtime.getRuntime().availableProcessors()),
             ForkJoinPool.defaultForkJoinWorkerThreadFactory,
@@ -148,7 +148,7 @@ public final class RscProducer implements AutoCloseable {
         var permits = (int) Math.min(call.bytes(), WINDOW_BYTES);
         window.acquireUninterruptibly(permits);
         try {
-            return connection.request("publish", call.body(), PublishCall::readResults).handle((results, error) -> {
+            return connection.publish(call).handle((results, error) -> {
                 window.release(permits);
                 return error == null ? results : failAll(count, error.getCause());
             });

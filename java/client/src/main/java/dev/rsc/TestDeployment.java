@@ -98,7 +98,7 @@ public final class TestDeployment implements AutoCloseable {
         var question = Map.of("waitUntilConsumed", Math.max(0, TimeUnit.MILLISECONDS.convert(timeout)));
         var child = Child.acquire(program);
         try {
-            var timeoutText = Wire.awaitInterruptibly(inspect(child, stream, group, question));
+            JsonNode timeoutText = Wire.awaitInterruptibly(inspect(child, stream, group, question));
             if (!timeoutText.isNull()) {
                 throw new AssertionError(timeoutText.asText());
             }
@@ -117,7 +117,7 @@ public final class TestDeployment implements AutoCloseable {
         }
     }
 
-    private CompletableFuture<JsonNode> inspect(Child child, String stream, String group, Object question) {
+    private <T> CompletableFuture<T> inspect(Child child, String stream, String group, Object question) {
         var body = Map.of("redis", redisUrl, "stream", stream, "group", group, "question", question);
         return child.request("inspect", body);
     }

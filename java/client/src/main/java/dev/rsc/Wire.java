@@ -3,37 +3,37 @@ package dev.rsc;
 import static java.nio.charset.StandardCharsets.UTF_8;
 
 import com.fasterxml.jackson.core.JsonFactory;
-import com.fasterxml.jackson.core.JsonParser;
 import com.fasterxml.jackson.core.JsonProcessingException;
-import com.fasterxml.jackson.core.JsonToken;
 import com.fasterxml.jackson.core.StreamReadConstraints;
 import com.fasterxml.jackson.databind.DeserializationFeature;
 import com.fasterxml.jackson.databind.JsonNode;
 import com.fasterxml.jackson.databind.ObjectMapper;
 import com.fasterxml.jackson.databind.json.JsonMapper;
-import com.fasterxml.jackson.databind.util.TokenBuffer;
 import com.fasterxml.jackson.datatype.jsr310.JavaTimeModule;
-import java.io.IOException;
 import java.io.UncheckedIOException;
-import java.util.ArrayList;
-import java.util.HashMap;
-import java.util.List;
+import java.nio.ByteBuffer;
+import java.nio.ByteOrder;
 import java.util.Map;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CompletionException;
 import java.util.concurrent.ExecutionException;
 
-/**
- * The JSON lines that this process and its child exchange ({@code docs/internals/child-process.md}).
- *
- * <p>What is sent for each message bypasses Jackson's data binding, which is slow until the JVM has compiled it.
- */
+/** The frames that this process and its child exchange ({@code docs/internals/child-process.md}). */
 final class Wire {
-    /** The child limits the length of a line, and a message's field can take nearly all of it. */
-    private static final StreamReadConstraints NO_LIMITS = StreamReadConstraints.builder()
-            .maxStringLength(Integer.MAX_VALUE)
-            .maxNameLength(Integer.MAX_VALUE)
-            .build();
+    static final byte JSON_FRAME = 0;
+    static final byte CALL_FRAME = 1;
+    static final byte DONE_FRAME = 2;
+    static final byte PUBLISH_FRAME = 3;
+    static final byte PUBLISHED_FRAME = 4;
+    static final byte DEAD_LETTERS_FRAME = 5;
+
+    static final int HEADER_BYTES = 5;
+    /** The length that stands for a missing value. */
+    static final int ABSENT = -1;
+
+    /** The child limits the length of a frame, and the metrics can take nearly all of it. */
+    private static final StreamReadConstraints NO_LIMITS =
+            StreamReadConstraints.builder().maxStringLength(Integer.MAX_VALUE).build();
 
     static final ObjectMapper JSON = JsonMapper.builder(
                     JsonFactory.builder().streamReadConstraints(NO_LIMITS).build())
@@ -41,169 +41,48 @@ final class Wire {
             .disable(DeserializationFeature.FAIL_ON_UNKNOWN_PROPERTIES)
             .build();
 
-    /** Reads one value. It finds the parser on the value's first token, and leaves it on the last. */
-    interface ValueReader<T> {
-        T read(JsonParser json) throws IOException;
-    }
-
-    /** A line from the child. Its {@code type} decides which of the other components it has. */
-    record Event(
-            String type,
-            long id,
-            TokenBuffer value,
-            RscException failure,
-            long call,
-            long client,
-            List<Delivery> deliveries,
-            Long startBy,
-            String cause) {
-        /** Returns a parser on the first token of a reply's value. */
-        JsonParser parseValue() throws IOException {
-            var json = value != null ? value.asParser() : JSON.createParser("null");
-            json.nextToken();
-            return json;
-        }
-
-        static Event read(JsonParser json) throws IOException {
-            String type = null;
-            long id = 0;
-            TokenBuffer value = null;
-            RscException failure = null;
-            long call = 0;
-            long client = 0;
-            List<Delivery> deliveries = null;
-            Long startBy = null;
-            String cause = null;
-            while (nextField(json)) {
-                switch (json.currentName()) {
-                    case "type" -> type = json.getText();
-                    case "id" -> id = json.getLongValue();
-                    case "value" -> value = readTokens(json);
-                    case "failure" -> failure = toException(readTree(json));
-                    case "call" -> call = json.getLongValue();
-                    case "client" -> client = json.getLongValue();
-                    case "deliveries" -> deliveries = Delivery.readList(json);
-                    case "startBy" -> startBy = json.getLongValue();
-                    case "cause" -> cause = json.getText();
-                    default -> json.skipChildren();
-                }
-            }
-            return new Event(type, id, value, failure, call, client, deliveries, startBy, cause);
-        }
-    }
-
-    record Delivery(Entry message, String lastError, String traceparent, String tracestate) {
-        static List<Delivery> readList(JsonParser json) throws IOException {
-            var deliveries = new ArrayList<Delivery>();
-            while (json.nextToken() == JsonToken.START_OBJECT) {
-                deliveries.add(read(json));
-            }
-            return deliveries;
-        }
-
-        private static Delivery read(JsonParser json) throws IOException {
-            Entry message = null;
-            String lastError = null;
-            String traceparent = null;
-            String tracestate = null;
-            while (nextField(json)) {
-                switch (json.currentName()) {
-                    case "message" -> message = Entry.read(json);
-                    case "lastError" -> lastError = json.getText();
-                    case "traceparent" -> traceparent = json.getText();
-                    case "tracestate" -> tracestate = json.getText();
-                    default -> json.skipChildren();
-                }
-            }
-            return new Delivery(message, lastError, traceparent, tracestate);
-        }
-    }
-
-    /** A message. Its key and its fields are text if they are valid UTF-8. */
-    record Entry(
-            String id,
-            String entryId,
-            String key,
-            byte[] keyBase64,
-            int shard,
-            long deliveries,
-            Long fencingToken,
-            Map<String, String> fields,
-            Map<String, byte[]> binaryFields) {
-        private static Entry read(JsonParser json) throws IOException {
-            String id = null;
-            String entryId = null;
-            String key = null;
-            byte[] keyBase64 = null;
-            int shard = 0;
-            long deliveries = 0;
-            Long fencingToken = null;
-            Map<String, String> fields = Map.of();
-            Map<String, byte[]> binaryFields = Map.of();
-            while (nextField(json)) {
-                switch (json.currentName()) {
-                    case "id" -> id = json.getText();
-                    case "entryId" -> entryId = json.getText();
-                    case "key" -> key = json.getText();
-                    case "keyBase64" -> keyBase64 = json.getBinaryValue();
-                    case "shard" -> shard = json.getIntValue();
-                    case "deliveries" -> deliveries = json.getLongValue();
-                    case "fencingToken" -> fencingToken = json.getLongValue();
-                    case "fields" -> fields = readMap(json, JsonParser::getText);
-                    case "binaryFields" -> binaryFields = readMap(json, JsonParser::getBinaryValue);
-                    default -> json.skipChildren();
-                }
-            }
-            return new Entry(id, entryId, key, keyBase64, shard, deliveries, fencingToken, fields, binaryFields);
-        }
-    }
-
     /** A key on its way to the child. */
     record Bytes(byte[] base64) {}
 
     private Wire() {}
 
-    /** Moves to the value of the object's next field that is not null. Returns {@code false} at the object's end. */
-    static boolean nextField(JsonParser json) throws IOException {
-        while (json.nextToken() == JsonToken.FIELD_NAME) {
-            if (json.nextToken() != JsonToken.VALUE_NULL) {
-                return true;
-            }
-        }
-        return false;
+    /** Returns the line that precedes the frames. */
+    static byte[] greeting(Map<String, ?> hello) {
+        return (toJson("hello", hello) + "\n").getBytes(UTF_8);
     }
 
-    static JsonNode readTree(JsonParser json) throws IOException {
-        return JSON.readTree(json);
+    /** Half of a surrogate pair becomes a question mark, because the child could not parse it. */
+    static byte[] jsonFrame(String type, Map<String, ?> body) {
+        var json = toJson(type, body).getBytes(UTF_8);
+        return startFrame(JSON_FRAME, json.length).put(json).array();
     }
 
-    private static <T> Map<String, T> readMap(JsonParser json, ValueReader<T> values) throws IOException {
-        var map = new HashMap<String, T>();
-        while (nextField(json)) {
-            map.put(json.currentName(), values.read(json));
-        }
-        return map;
-    }
-
-    private static TokenBuffer readTokens(JsonParser json) throws IOException {
-        var tokens = new TokenBuffer(json);
-        tokens.copyCurrentStructure(json);
-        return tokens;
-    }
-
-    /** Half of a surrogate pair becomes a question mark, because the child could not parse the line. */
-    static byte[] encode(String type, Map<String, ?> body) {
+    private static String toJson(String type, Map<String, ?> body) {
         try {
-            return (JSON.writeValueAsString(Map.of(type, body)) + "\n").getBytes(UTF_8);
+            return JSON.writeValueAsString(Map.of(type, body));
         } catch (JsonProcessingException error) {
             throw new UncheckedIOException(error);
         }
     }
 
-    /** Returns the line that ends a successful call. The operator {@code +} would be slow in a new JVM. */
-    static byte[] encodeSuccess(long call) {
-        var line = new StringBuilder("{\"ended\":{\"call\":").append(call).append(",\"outcome\":\"done\"}}\n");
-        return line.toString().getBytes(UTF_8);
+    /** Returns a frame that has its header, and room for its body. */
+    static ByteBuffer startFrame(byte kind, int bodyBytes) {
+        return ByteBuffer.allocate(HEADER_BYTES + bodyBytes).order(ByteOrder.LITTLE_ENDIAN).putInt(bodyBytes).put(kind);
+    }
+
+    /** Returns the frame that ends a successful call. A {@code ByteBuffer} would be slow in a new JVM. */
+    static byte[] doneFrame(long call) {
+        var frame = new byte[HEADER_BYTES + Long.BYTES];
+        frame[0] = Long.BYTES;
+        frame[Integer.BYTES] = DONE_FRAME;
+        for (int index = 0; index < Long.BYTES; index++) {
+            frame[HEADER_BYTES + index] = (byte) (call >>> index * Byte.SIZE);
+        }
+        return frame;
+    }
+
+    static String entryIdOf(String messageId) {
+        return messageId.substring(0, messageId.indexOf('@'));
     }
 
     /** Encodes a key or a field. Replacing a character would make different keys equal. */
@@ -215,13 +94,10 @@ final class Wire {
         return bytes;
     }
 
-    private static RscException toException(JsonNode failure) {
+    static RscException toException(JsonNode failure) {
+        var message = failure.path("message").asText();
         var isRetryable = failure.path("isRetryable").asBoolean();
-        return toException(failure.path("class").asText(), failure.path("message").asText(), isRetryable);
-    }
-
-    static RscException toException(String errorClass, String message, boolean isRetryable) {
-        return switch (errorClass) {
+        return switch (failure.path("class").asText()) {
             case "ConfigError" -> new ConfigException(message);
             case "StartError" -> new StartException(message);
             case "RejectedError" -> new RejectedException(message);

@@ -161,6 +161,17 @@ class ClientTest {
     }
 
     @Test
+    void batchWithAPayloadThatCannotBeEncodedPublishesNothing() throws InterruptedException {
+        var orders = IntStream.range(0, 5_000).mapToObj(amount -> OutgoingMessage.of("a", new Order(amount)));
+        var batch = Stream.concat(orders, Stream.of(OutgoingMessage.of("a", new Object()))).toList();
+        assertThrows(InvalidMessageException.class, () -> producer.publishBatch(batch));
+        var published = producer.publish("a", new Order(-1));
+        try (var _ = consumer().start(Order.class, message -> events.add(message.id()))) {
+            assertEquals(published.id(), events.take());
+        }
+    }
+
+    @Test
     void constructedMessagesHaveIdsOfTheirOwn() {
         var messages = IntStream.range(0, 100).mapToObj(amount -> Message.of("a", new Order(amount))).toList();
         assertEquals(100, messages.stream().map(Message::id).distinct().count());
