@@ -16,7 +16,16 @@ import chart
 import classpaths
 from broker import start_broker
 from scenarios import SCENARIOS, Figure, Sample, by_figure
-from trial import HERE, Contender, java_command, rsc_in_java, rsc_in_node, rsc_in_python
+from trial import (
+    BASELINE_SUFFIX,
+    HERE,
+    Contender,
+    as_baseline,
+    java_command,
+    rsc_in_java,
+    rsc_in_node,
+    rsc_in_python,
+)
 
 NODE_PACKAGES = {"groupmq": "1.1.0", "ioredis": "6.2.0"}
 PYTHON_PACKAGES = {"faststream": "0.7.9", "redis": "8.2.1", "hiredis": "3.5.0"}
@@ -27,6 +36,8 @@ TABLES = {
 }
 # It would take groupmq and FastStream many minutes.
 ONLY_IN_JAVA = "long-drain"
+# As shares of Parallel Consumer's rate.
+JAVA_TARGETS = {SCENARIOS["drain"].title: 2.0, SCENARIOS["long-drain"].title: 1.5}
 
 
 @dataclass(frozen=True)
@@ -123,16 +134,17 @@ def table(columns: list[str], results: dict[Figure, dict[str, float]]) -> str:
     return markdown(rows)
 
 
-def ratio_table(samples: list[Sample], ours: str, theirs: str) -> str:
+def ratio_table(samples: list[Sample], ours: str, theirs: str, targets: dict[str, float]) -> str:
     """Divides the rates of the same round, because the machine's speed can change."""
-    rows = [[f"Rate of {ours}, as a share of {theirs}'s", "Median", "Each round"]]
+    rows = [[f"Rate of {ours}, as a share of {theirs}'s", "Median", "Target", "Each round"]]
     for figure, results in by_figure(samples).items():
-        if figure.is_rate and ours in results:
+        if figure.is_rate and len(results.get(ours, ())) == len(results.get(theirs, ())) > 0:
             ratios = [
                 our / their for our, their in zip(results[ours], results[theirs], strict=True)
             ]
             rounds = ", ".join(f"{ratio:.0%}" for ratio in ratios)
-            rows.append([figure.title, f"{statistics.median(ratios):.0%}", rounds])
+            target = f"{targets[figure.title]:.0%}" if figure.title in targets else ""
+            rows.append([figure.title, f"{statistics.median(ratios):.0%}", target, rounds])
     return markdown(rows) if rows[1:] else ""
 
 
@@ -142,7 +154,8 @@ def write_report(record: Record, work: Path) -> None:
         if results := medians(record.samples, columns):
             parts.append(table(columns, results))
             (work / chart_name).write_text(chart.draw(results))
-    parts.append(ratio_table(record.samples, "rsc, Java", "Parallel Consumer"))
+    parts.append(ratio_table(record.samples, "rsc, Java", "Parallel Consumer", JAVA_TARGETS))
+    parts.append(ratio_table(record.samples, "rsc, Java", f"rsc, Java{BASELINE_SUFFIX}", {}))
     versions = ", ".join(f"{name} {version}" for name, version in record.versions.items())
     report = "\n".join([*filter(None, parts), f"Versions: {versions}\n"])
     (work / "comparison.md").write_text(report)
@@ -157,6 +170,8 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--language", choices=LANGUAGES, action="append", help="default: all")
     parser.add_argument("--scenario", choices=SCENARIOS, action="append", help="default: all")
     parser.add_argument("--append", action="store_true", help="keep the last run's results")
+    parser.add_argument("--without", action="append", default=[], help="a contender's name")
+    parser.add_argument("--baseline", type=Path, help="an older build, whose Java takes turns too")
     arguments = parser.parse_args()
     if arguments.rounds < 1:
         parser.error("--rounds must be at least 1")
@@ -177,9 +192,13 @@ def main() -> None:
     for language in arguments.language or LANGUAGES:
         with LANGUAGES[language](build, work) as lineup:
             record.versions |= lineup.versions
+            contenders = [each for each in lineup.contenders if each.name not in arguments.without]
+            if arguments.baseline and language == "java":
+                old = rsc_in_java(arguments.baseline.resolve(), work / "baseline")
+                contenders.append(as_baseline(old))
             for name in arguments.scenario or SCENARIOS:
                 if name != ONLY_IN_JAVA or language == "java":
-                    record.add(SCENARIOS[name].measure(lineup.contenders, arguments.rounds))
+                    record.add(SCENARIOS[name].measure(contenders, arguments.rounds))
     write_report(record, work)
 
 

@@ -23,7 +23,7 @@ import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import processes
@@ -35,6 +35,7 @@ from rsc.testing import Deployment
 HERE = Path(__file__).resolve().parent
 PUBLISH_TIMEOUT = 120
 POLL_INTERVAL = 0.05
+BASELINE_SUFFIX = ", baseline"
 
 Message = tuple[str, dict[str, object]]
 Command = tuple[str | Path, ...]
@@ -76,6 +77,11 @@ def rsc_in_node(build: Path) -> Contender:
 
 def rsc_in_python(build: Path) -> Contender:
     return Contender("rsc, Python", (sys.executable, HERE / "application.py", "rsc"), build)
+
+
+def as_baseline(contender: Contender) -> Contender:
+    """Names a contender of an older build, so that it can take turns with the current one."""
+    return replace(contender, name=f"{contender.name}{BASELINE_SUFFIX}")
 
 
 @dataclass(frozen=True)
