@@ -13,7 +13,7 @@ from decimal import Decimal
 from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
-from . import _changes, _non_finite
+from . import _changes, _native, _non_finite
 from ._aliases import AliasCheck
 from .errors import InvalidMessageError
 
@@ -88,6 +88,8 @@ _encoder = json.JSONEncoder(
 
 def encode(field: object, value: object) -> bytes:
     """Returns the document to store in `field`, or raises `TypeError` or `InvalidMessageError`."""
+    if document := _native.plain_json(value):
+        return document
     try:
         text = _encoder.encode(value)
         # In a long text, the search for one character is many times faster.

@@ -16,9 +16,11 @@ __all__ = [
     "Message",
     "Operation",
     "Options",
+    "Outgoing",
     "Producer",
     "VERSION",
     "dead_letters",
+    "plain_json",
     "read_metrics",
     "take_logs",
     "take_woken",
@@ -186,6 +188,18 @@ class Group:
     def dead_letters(self, key: bytes, limit: int) -> Operation[list[Message]]: ...
     def redrive(self, key: bytes) -> Operation[int]: ...
 
+def plain_json(data: object) -> bytes | None:
+    """Returns the document for data that consists of JSON's own types, without subclasses."""
+
+@final
+class Outgoing:
+    """The messages of one call. `Producer.publish` empties it."""
+
+    def __new__(cls) -> Self: ...
+    def add(self, key: bytes, fields: Sequence[tuple[bytes, bytes]]) -> None: ...
+    def add_plain(self, pair: object, /) -> bool:
+        """Adds a tuple of a `str` and data that `plain_json` takes, or else returns false."""
+
 @final
 class Producer:
     def __new__(cls, settings: Mapping[str, object]) -> Self:
@@ -195,7 +209,7 @@ class Producer:
     def started(self) -> Operation[bool]: ...
     def publish(
         self,
-        messages: list[tuple[bytes, Sequence[tuple[bytes, bytes]]]],
+        outgoing: Outgoing,
         traceparent: str | None,
         tracestate: str | None,
     ) -> Operation[list[tuple[int, str, str, str] | PublishError]]: ...

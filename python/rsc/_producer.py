@@ -142,7 +142,7 @@ class BaseProducer(Client[_native.Producer]):
 
     def _publish(
         self,
-        messages: list[_Encoded],
+        messages: _native.Outgoing,
         traceparent: str | None,
         tracestate: str | None,
     ) -> _native.Operation[_Outcomes]:
@@ -188,8 +188,8 @@ class Producer(BaseProducer):
                 neither excluded nor revealed by a serializer. The error names the field.
             PublishError: See its `is_retryable` and `may_be_published`.
         """
-        message = encode_key(key), encode_content(data, fields)
-        return _single(_bridge.result_directly(self._publish([message], traceparent, tracestate)))
+        message = _encode_one(key, data, fields)
+        return _single(_bridge.result_directly(self._publish(message, traceparent, tracestate)))
 
     def publish_batch(
         self,
@@ -241,8 +241,8 @@ class AsyncProducer(BaseProducer):
         tracestate: str | None = None,
     ) -> Published:
         """See `Producer.publish`. If it is cancelled, the message may or may not be published."""
-        message = encode_key(key), encode_content(data, fields)
-        operation = self._publish([message], traceparent, tracestate)
+        message = _encode_one(key, data, fields)
+        operation = self._publish(message, traceparent, tracestate)
         return _single(await _bridge.result_async(operation))
 
     async def publish_batch(
@@ -271,19 +271,28 @@ class AsyncProducer(BaseProducer):
         await self.close()
 
 
-def _encode_all(messages: Iterable[object]) -> list[_Encoded]:
+def _encode_one(key: object, data: object, fields: object) -> _native.Outgoing:
+    outgoing = _native.Outgoing()
+    outgoing.add(encode_key(key), encode_content(data, fields))
+    return outgoing
+
+
+def _encode_all(messages: Iterable[object]) -> _native.Outgoing:
     # A pydantic model yields pairs, so each of its fields would become a message.
     iterate = getattr(type(messages), "__iter__", None)
     if getattr(iterate, "__module__", "").startswith("pydantic."):
         raise check.wrong_type("messages", "an iterable of (key, data) pairs", messages)
-    return list(map(_encode, messages))
+    outgoing = _native.Outgoing()
+    for message in messages:
+        if not outgoing.add_plain(message):
+            outgoing.add(*_encode(message))
+    return outgoing
 
 
 def _encode(message: object) -> _Encoded:
     if isinstance(message, Message):
         return encode_key(message.key), encode_content(NO_DATA, message.fields)
     key, data = check.pair("each message", message)
-    # Unlike a list, a tuple of bytes is not visited again by the garbage collector.
     return encode_key(key), (encode_data(data),)
 
 

@@ -16,6 +16,7 @@ mod consumer;
 mod error;
 mod exit;
 mod group;
+mod json;
 mod lifecycle;
 mod logs;
 mod metrics;
@@ -45,6 +46,8 @@ mod _native {
     #[pymodule_export]
     use crate::group::Group;
     #[pymodule_export]
+    use crate::json::plain_json;
+    #[pymodule_export]
     use crate::logs::take_logs;
     #[pymodule_export]
     use crate::metrics::read_metrics;
@@ -53,7 +56,7 @@ mod _native {
     #[pymodule_export]
     use crate::process::wakeup_sockets;
     #[pymodule_export]
-    use crate::producer::Producer;
+    use crate::producer::{Outgoing, Producer};
     #[pymodule_export]
     use crate::settings::Options;
     #[pymodule_export]

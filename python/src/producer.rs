@@ -3,11 +3,13 @@
 use std::sync::Arc;
 
 use pyo3::prelude::*;
+use pyo3::types::PyTuple;
 use rsc_client::consumer::StopReport;
 use rsc_client::producer::{self, Message, ProducerBuilder, PublishError, Published};
 use tokio::sync::Mutex;
 
 use crate::error::Failure;
+use crate::json;
 use crate::lifecycle::Lifecycle;
 use crate::operation::Operation;
 use crate::process::{Local, Process};
@@ -34,9 +36,49 @@ impl Settings {
 
 /// The fields of `ProducerHealth` in Python.
 type Health = (Option<String>, bool, Option<u32>, f64, Option<String>, Option<String>, Option<String>);
-/// A key and its fields.
-type Outgoing<'py> = (Bytes<'py>, Vec<(Bytes<'py>, Bytes<'py>)>);
 type Bytes<'py> = Bound<'py, pyo3::types::PyBytes>;
+
+const DATA_FIELD: &str = "data";
+
+/// The messages of one call, all of which are encoded before any is published.
+#[pyclass(module = "rsc._native")]
+#[derive(Default)]
+pub(crate) struct Outgoing {
+    messages: Vec<Message>,
+    /// Saves an allocation for each message.
+    document: Vec<u8>,
+}
+
+#[pymethods]
+impl Outgoing {
+    #[new]
+    fn new() -> Self {
+        Outgoing::default()
+    }
+
+    fn add(&mut self, key: &[u8], fields: Vec<(Bytes<'_>, Bytes<'_>)>) {
+        let add_field = |message: Message, (name, value): (Bytes<'_>, Bytes<'_>)| {
+            message.field(name.as_bytes(), value.as_bytes())
+        };
+        self.messages.push(fields.into_iter().fold(Message::new(key), add_field));
+    }
+
+    #[pyo3(signature = (pair, /))]
+    fn add_plain(&mut self, pair: &Bound<'_, PyAny>) -> bool {
+        self.encode_plain(pair).map(|message| self.messages.push(message)).is_some()
+    }
+}
+
+impl Outgoing {
+    fn encode_plain(&mut self, pair: &Bound<'_, PyAny>) -> Option<Message> {
+        let pair = pair.cast_exact::<PyTuple>().ok().filter(|pair| pair.len() == 2)?;
+        let key = pair.get_item(0).ok()?;
+        let key = json::plain_text(&key)?;
+        self.document.clear();
+        json::write_plain(&pair.get_item(1).ok()?, &mut self.document)?;
+        Some(Message::new(key).field(DATA_FIELD, &self.document))
+    }
+}
 
 #[derive(IntoPyObject)]
 enum Outcome {
@@ -93,22 +135,16 @@ impl Producer {
 
     fn publish(
         &self,
-        messages: Vec<Outgoing<'_>>,
+        outgoing: &mut Outgoing,
         traceparent: Option<&str>,
         tracestate: Option<&str>,
     ) -> Result<Operation, Failure> {
         let mut lifecycle = self.lifecycle.get()?.clone();
-        let convert = |(key, fields): Outgoing<'_>| {
-            let mut message = Message::new(key.as_bytes());
-            for (name, value) in fields {
-                message = message.field(name.as_bytes(), value.as_bytes());
-            }
-            match traceparent {
-                Some(parent) => message.trace_context(parent, tracestate.map(str::to_owned)),
-                None => message,
-            }
-        };
-        let messages = messages.into_iter().map(convert).collect();
+        let mut messages = std::mem::take(outgoing).messages;
+        if let Some(parent) = traceparent {
+            let traced = |message: Message| message.trace_context(parent, tracestate.map(str::to_owned));
+            messages = messages.into_iter().map(traced).collect();
+        }
         let process = self.lifecycle.process;
         if let Some(producer) = lifecycle.client()
             && self.start_order.try_lock().is_ok()

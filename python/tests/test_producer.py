@@ -1,6 +1,7 @@
 """Publishing, and the arguments of both clients."""
 
 import asyncio
+import json
 import math
 import os
 import pickle
@@ -52,6 +53,39 @@ def test_batch_error_can_be_pickled_and_a_closed_producer_raises(stream: Stream)
     assert not error.is_retryable and error.may_be_published
     with pytest.raises(rsc.ProducerClosedError):
         producer.publish("a", 0)
+
+
+def test_batch_stores_what_the_json_module_writes(stream: Stream) -> None:
+    deep: Any = []
+    for _ in range(40):
+        deep = [deep]
+    values = [
+        {"text": "".join(map(chr, range(300))) + "\u2028😀", "": [None, True, False, (), {}]},
+        [0, -(2**63), 2**63 - 1, 0.1, -0.0, 1e16, 1e-7, 5e-324],
+        # The native encoder leaves each of these to Python, after it has written a part.
+        [1, 2**64],
+        {"a": 1, 2: 3},
+        [1, signal.SIGINT],
+        deep,
+        "plain again",
+    ]
+    with stream.producer() as producer:
+        published = producer.publish_batch(("a", value) for value in values)
+    stored = [
+        fields[b"data"].decode() for _, fields in stream.redis.xrange(published[0].stream_key)
+    ]
+    assert stored == [json.dumps(it, ensure_ascii=False, separators=(",", ":")) for it in values]
+
+
+def test_batch_with_data_that_cannot_be_encoded_publishes_nothing(stream: Stream) -> None:
+    cycle: list[object] = []
+    cycle.append(cycle)
+    with stream.producer() as producer:
+        for wrong in math.nan, cycle:
+            with pytest.raises(rsc.InvalidMessageError):
+                producer.publish_batch([*(("a", n) for n in range(5_000)), ("a", wrong)])
+        published = producer.publish("a", 0)
+    assert stream.redis.xlen(published.stream_key) == 1
 
 
 def test_batch_must_be_an_iterable_of_messages() -> None:
