@@ -114,7 +114,7 @@ impl RedisClient {
             RedisClient::Single(node) => {
                 let Some((key, _)) = commands.first() else { return Ok(Vec::new()) };
                 let all: Vec<Cmd> = commands.iter().map(|(_, command)| command.clone()).collect();
-                node.connection(role, key).pipeline(&all, deadline).await
+                node.connection(role, key).pipeline(all, deadline).await
             }
             RedisClient::Cluster(cluster) => cluster.multi_key_pipeline(role, commands, deadline).await,
         }

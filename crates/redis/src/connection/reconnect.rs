@@ -9,6 +9,7 @@
 //! A NAT or load balancer can drop a connection without notice. A write that is then sent on it has
 //! an unknown outcome and cannot be resent, so a doubtful connection is checked first (ADR 0005).
 
+use std::borrow::Cow;
 use std::fmt;
 use std::io;
 use std::pin::pin;
@@ -20,7 +21,7 @@ use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Shared};
 use parking_lot::Mutex;
 use redis::aio::MultiplexedConnection;
-use redis::{Cmd, RedisError, RedisResult, Value};
+use redis::{Cmd, Pipeline, RedisError, RedisResult, Value};
 use rsc_protocol::backoff::jitter;
 use tokio::runtime::Handle;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -65,6 +66,20 @@ async fn await_reply<T>(
             return Err(io::Error::from(io::ErrorKind::TimedOut).into());
         }
     }
+}
+
+/// Sends `commands` together, and returns their replies, which include server errors.
+///
+/// A redis-rs pipeline must own its commands. A single one, such as a batch of messages, needs no pipeline.
+async fn send_all(connection: &mut MultiplexedConnection, commands: Cow<'_, [Cmd]>) -> RedisResult<Vec<Value>> {
+    if let [command] = &*commands {
+        return Ok(vec![connection.send_packed_command(command).await?]);
+    }
+    let mut pipeline = Pipeline::with_capacity(commands.len());
+    for command in commands.into_owned() {
+        pipeline.add_command(command);
+    }
+    connection.send_packed_commands(&pipeline, 0, pipeline.len()).await
 }
 
 /// The reply to one command of a pipeline.
@@ -377,25 +392,24 @@ impl Connection {
     }
 
     /// Sends a pipeline and returns one reply or server error per command.
+    ///
+    /// Several commands are copied if they are borrowed.
     pub async fn pipeline(
         self: &Arc<Self>,
-        commands: &[Cmd],
+        commands: impl Into<Cow<'_, [Cmd]>>,
         deadlines: impl Into<Deadlines<'_>>,
     ) -> Result<Vec<Reply>, CommandError> {
         let deadlines = deadlines.into();
         let (active, mut connection) = self.ready(deadlines).await?;
-        let mut pipeline = redis::pipe();
-        for command in commands {
-            pipeline.add_command(command.clone());
-        }
-        let request = pipeline.ignore_errors().query_async::<Vec<RedisResult<Value>>>(&mut connection);
+        let request = send_all(&mut connection, commands.into());
         let sent_at = Instant::now();
         let reply = await_reply(|| deadlines.reply_deadline(sent_at, &active.last_read), request).await;
         let replies = self.classify(&active, reply)?;
-        Ok(replies
-            .into_iter()
-            .map(|reply| reply.map_err(|error| self.server_error(&active, &error)))
-            .collect())
+        let to_reply = |value| match value {
+            Value::ServerError(error) => Err(self.server_error(&active, &error.into())),
+            value => Ok(value),
+        };
+        Ok(replies.into_iter().map(to_reply).collect())
     }
 
     async fn ready(

@@ -429,7 +429,7 @@ impl Rounds {
             time_to_send.unwrap_or_else(|| deadline.saturating_duration_since(Instant::now()))
         };
         let deadlines = Deadlines::with_send_budget(&send_budget, deadline).with_max_silence(max_silence);
-        let result = self.connection.pipeline(&commands, deadlines).await;
+        let result = self.connection.pipeline(commands, deadlines).await;
 
         let mut replies = match result {
             Ok(replies) => replies,

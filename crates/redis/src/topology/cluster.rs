@@ -407,7 +407,7 @@ impl Cluster {
         if !asking {
             return connection.pipeline(commands, deadlines).await;
         }
-        connection.pipeline(&with_asking(commands), deadlines).await.map(without_asking)
+        connection.pipeline(with_asking(commands), deadlines).await.map(without_asking)
     }
 
     /// Decides whether and where to resend a request, given the reply of the node `queried`.
