@@ -94,6 +94,20 @@ enum Command {
         #[arg(long)]
         baseline: Option<PathBuf>,
     },
+    /// Measure the CPU time per message of the sidecar and the commands, against plain Redis.
+    Paths {
+        #[command(flatten)]
+        program: Program,
+        /// Another build of rsc, which takes turns with the measured one.
+        #[arg(long)]
+        baseline: Option<PathBuf>,
+        /// Paths to run [default: all]
+        #[arg(long, value_delimiter = ',')]
+        only: Vec<messages::paths::Work>,
+        /// Number of runs, of which the median counts.
+        #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..))]
+        rounds: u8,
+    },
     /// Compare `rsc consume --discard` with a plain Redis loop and another version, on a backlog.
     Drain {
         #[command(flatten)]
@@ -155,6 +169,9 @@ fn main() -> anyhow::Result<()> {
         Command::Messages { program, messages } => messages::run(&program, messages),
         Command::Replicas { program, messages } => messages::replicas::run(&program, messages),
         Command::Network { program, baseline } => messages::network::run(&program, baseline.as_deref()),
+        Command::Paths { program, baseline, only, rounds } => {
+            messages::paths::run(&program, baseline.as_deref(), &only, rounds)
+        }
         Command::Drain { program, baseline, messages } => {
             messages::drain::run(&program, baseline.as_deref(), messages)
         }

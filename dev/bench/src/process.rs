@@ -15,6 +15,15 @@ pub(crate) fn cpu(pid: u32) -> Result<Duration> {
     Ok(Duration::from_nanos(nanoseconds))
 }
 
+/// Returns the CPU time of the children that this process has waited for, in steps of 10 ms.
+pub(crate) fn cpu_of_exited_children() -> Result<Duration> {
+    let stat = fs::read_to_string("/proc/self/stat")?;
+    let (_, after_name) = stat.rsplit_once(") ").context("/proc/self/stat")?;
+    // The fields `cutime` and `cstime` of proc_pid_stat(5).
+    let ticks = after_name.split(' ').skip(13).take(2).map(str::parse::<u64>).sum::<Result<u64, _>>()?;
+    Ok(Duration::from_millis(ticks * 10))
+}
+
 /// Returns the highest resident set size so far, in bytes.
 pub(crate) fn peak_memory(pid: u32) -> Result<u64> {
     let status =

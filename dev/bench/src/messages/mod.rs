@@ -5,6 +5,7 @@
 
 pub(crate) mod drain;
 pub(crate) mod network;
+pub(crate) mod paths;
 mod publishing;
 pub(crate) mod replicas;
 
