@@ -121,7 +121,14 @@ impl SidecarArguments {
 /// # Errors
 /// Fails if the arguments are invalid or the command cannot continue.
 pub fn run(arguments: &SidecarArguments) -> anyhow::Result<ExitCode> {
-    rsc_process::client::block_on(arguments.log.log_format, &arguments.log.log_filter, serve(arguments))
+    // Waking another thread takes more CPU time than a request does. Redis and `--listen` have their own.
+    let runtime = tokio::runtime::Builder::new_current_thread();
+    rsc_process::client::block_on_runtime(
+        runtime,
+        arguments.log.log_format,
+        &arguments.log.log_filter,
+        serve(arguments),
+    )
 }
 
 async fn serve(arguments: &SidecarArguments) -> anyhow::Result<ExitCode> {

@@ -6,19 +6,20 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use reqwest::header::CONTENT_TYPE;
-use rsc_client::consumer::{BoxError, Consumer, Declined, Interrupted, Permanent, Unfinished};
+use hyper::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, HOST, HeaderValue};
+use hyper::{HeaderMap, Method, Request, Uri};
+use rsc_client::consumer::{BoxError, Consumer, Declined, Interrupted, Message, Permanent, Unfinished};
 use rsc_process::client::counter::Counter;
-use tokio::net::TcpStream;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout};
-use url::Url;
+use tokio::time::{Instant, sleep};
+use url::{Position, Url};
 
+use super::connections::{Connections, SendError};
 use super::exchange::Exchange;
 use super::health::{Delivery, HealthCheck};
-use super::request::Body;
+use super::request;
 use super::response::{self, CutOff};
-use super::{http_client, root_cause};
+use super::root_cause;
 use crate::secret::Secret;
 use crate::trace_context;
 
@@ -29,17 +30,12 @@ pub(super) const WAITING: &str = "waiting for the application";
 const PROBE_INTERVAL: Duration = Duration::from_millis(200);
 /// A dying process can close a connection this much earlier than its port and its other connections.
 const CRASH_CHECK_DELAY: Duration = Duration::from_millis(20);
-/// Allows two SYN retransmissions, which occur when the application's accept queue is full.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Far below any server's keep-alive timeout. A request that crosses the server's closing of an idle
-/// connection could not be told from one that crashed its handler.
-const IDLE_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The HTTP server that handles the messages of one or more streams.
 pub(super) struct Application {
-    client: reqwest::Client,
-    /// Any URL of the server.
-    url: Url,
+    connections: Arc<Connections>,
+    /// The headers that every request has.
+    headers: HeaderMap,
     /// The host and port. Unlike a URL, they are safe to log.
     address: String,
     secret: Option<Secret>,
@@ -67,11 +63,16 @@ impl Application {
         health: Option<Arc<HealthCheck>>,
         handler_timeout: Duration,
     ) -> anyhow::Result<Self> {
+        let mut headers = HeaderMap::new();
+        headers.insert(HOST, url[Position::BeforeHost..Position::AfterPort].parse()?);
+        headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+        headers.insert(ACCEPT, HeaderValue::from_static("*/*"));
+        if let Some(secret) = &secret {
+            headers.insert(AUTHORIZATION, format!("Bearer {}", secret.expose()).parse()?);
+        }
         Ok(Application {
-            client: http_client(url, |builder| {
-                builder.connect_timeout(CONNECT_TIMEOUT).pool_idle_timeout(IDLE_TIMEOUT)
-            })?,
-            url: url.clone(),
+            connections: Connections::new(url.clone()),
+            headers,
             address: format!("{}:{}", url.host_str().unwrap_or_default(), url.port().unwrap_or(80)),
             secret,
             health,
@@ -85,18 +86,18 @@ impl Application {
         })
     }
 
-    /// Posts the message to `url`, and returns the result of its handler.
+    /// Posts the message to `target`, and returns the result of its handler.
     ///
     /// # Errors
     /// See [`response::interpret`]. A message that could not be sent, or that failed while the health
     /// check did, is [`struct@Declined`]. If its work may go on, it stays [`Unfinished`], but is no failure.
-    pub(super) async fn deliver(&self, url: &Url, exchange: &mut Exchange<'_>) -> Result<(), BoxError> {
-        let Some(health) = &self.health else { return self.post(url, exchange, None).await };
+    pub(super) async fn deliver(&self, target: &Uri, exchange: &mut Exchange<'_>) -> Result<(), BoxError> {
+        let Some(health) = &self.health else { return self.post(target, exchange, None).await };
         if health.has_hung().await {
             return Err(Declined.into());
         }
         let started_at = Instant::now();
-        match self.post(url, exchange, Some(health.start_delivery())).await {
+        match self.post(target, exchange, Some(health.start_delivery())).await {
             Ok(()) => Ok(()),
             Err(error) if error.is::<Declined>() || error.is::<Permanent>() || error.is::<Interrupted>() => {
                 Err(error)
@@ -109,28 +110,33 @@ impl Application {
         }
     }
 
+    fn request(&self, target: &Uri, message: &Message) -> Result<Request<Vec<u8>>, BoxError> {
+        let mut request = Request::new(request::to_json(message)?);
+        *request.method_mut() = Method::POST;
+        *request.uri_mut() = target.clone();
+        let headers = request.headers_mut();
+        headers.clone_from(&self.headers);
+        if let Some(context) = trace_context::validate(message.traceparent(), message.tracestate()) {
+            headers.insert("traceparent", context.parent.parse()?);
+            if let Some(state) = context.state {
+                headers.insert("tracestate", state.parse()?);
+            }
+        }
+        Ok(request)
+    }
+
     async fn post(
         &self,
-        url: &Url,
+        target: &Uri,
         exchange: &mut Exchange<'_>,
         mut delivery: Option<Delivery<'_>>,
     ) -> Result<(), BoxError> {
         let _running = self.running.increment();
-        let message = exchange.message;
+        let request = self.request(target, exchange.message)?;
         let secret = self.secret.as_ref().map(Secret::expose);
-        let mut request = self.client.post(url.clone()).header(CONTENT_TYPE, "application/json");
-        if let Some(context) = trace_context::validate(message.traceparent(), message.tracestate()) {
-            request = request.header("traceparent", context.parent);
-            if let Some(state) = context.state {
-                request = request.header("tracestate", state);
-            }
-        }
-        if let Some(secret) = secret {
-            request = request.bearer_auth(secret);
-        }
         let responses_before = self.responses.load(Ordering::Relaxed);
         let sent_at = Instant::now();
-        match exchange.send(request, serde_json::to_vec(&Body::new(message))?).await {
+        match exchange.send(&self.connections, request).await {
             Ok(response) => {
                 self.responses.fetch_add(1, Ordering::Relaxed);
                 if let Some(delivery) = &mut delivery {
@@ -144,15 +150,16 @@ impl Application {
                     result => result,
                 }
             }
-            Err(error) if error.is_connect() => {
+            Err(SendError::Connect(error)) => {
                 // A full backlog also causes a timeout, but such an application answers other requests.
-                let is_busy = error.is_timeout() && self.responses.load(Ordering::Relaxed) > responses_before;
+                let is_busy = error.kind() == io::ErrorKind::TimedOut
+                    && self.responses.load(Ordering::Relaxed) > responses_before;
                 if !is_busy {
-                    self.connect_error.send_replace(root_cause(error));
+                    self.connect_error.send_replace(error.to_string());
                 }
                 Err(Declined.into())
             }
-            Err(error) => {
+            Err(SendError::NoResponse(error)) => {
                 let error = format!("no response from the application: {}", root_cause(error));
                 Err(self.explain_break(error).await)
             }
@@ -253,8 +260,6 @@ impl Application {
 
     /// Opens a connection and closes it. Keeping it open would block a single-threaded server.
     async fn probe(&self) -> io::Result<()> {
-        let addresses = rsc_client::http::resolve(&self.url).await.map_err(io::Error::other)?;
-        timeout(CONNECT_TIMEOUT, TcpStream::connect(addresses.as_slice())).await??;
-        Ok(())
+        self.connections.connect().await.map(drop)
     }
 }

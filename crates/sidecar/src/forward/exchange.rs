@@ -3,19 +3,17 @@
 //! Closing the connection would not stop the application's handler, and would hide when it ends. The
 //! connection therefore stays open, and the message's key stays blocked until the application responds.
 
-use std::convert::Infallible;
 use std::future::{poll_fn, ready};
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::Poll;
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use hyper::body::{Body, Bytes, Frame, SizeHint};
-use parking_lot::Mutex;
-use reqwest::{RequestBuilder, Response};
+use hyper::Request;
 use rsc_client::consumer::{CallControl, Interrupted, Message};
 
+use super::connections::{Connections, Response, SendError, WithdrawableBody};
 use super::response::discard_body;
 
 /// Awaits `delivery`, unless the call is cancelled or the message's lease expires first.
@@ -50,7 +48,7 @@ pub(super) struct Exchange<'a> {
 
 struct RunningRequest {
     body: WithdrawableBody,
-    response: BoxFuture<'static, reqwest::Result<Response>>,
+    response: BoxFuture<'static, Result<Response, SendError>>,
 }
 
 impl<'a> Exchange<'a> {
@@ -61,11 +59,12 @@ impl<'a> Exchange<'a> {
     /// Sends the request, and waits for the head of the response.
     pub(super) async fn send(
         &mut self,
-        request: RequestBuilder,
-        body: Vec<u8>,
-    ) -> reqwest::Result<&mut Response> {
-        let body = WithdrawableBody(Arc::new(Mutex::new(Some(body.into()))));
-        let response = request.body(reqwest::Body::wrap(body.clone())).send().boxed();
+        connections: &Arc<Connections>,
+        request: Request<Vec<u8>>,
+    ) -> Result<&mut Response, SendError> {
+        let request = request.map(WithdrawableBody::new);
+        let body = request.body().clone();
+        let response = Arc::clone(connections).send(request).boxed();
         let result = self.request.insert(RunningRequest { body, response }).response.as_mut().await;
         self.request = None;
         Ok(self.response.insert(result?))
@@ -87,7 +86,7 @@ impl<'a> Exchange<'a> {
     }
 
     /// Returns the response that the application may still be working on.
-    fn take_unfinished(&mut self) -> Option<BoxFuture<'static, reqwest::Result<Response>>> {
+    fn take_unfinished(&mut self) -> Option<BoxFuture<'static, Result<Response, SendError>>> {
         if let Some(RunningRequest { body, response }) = self.request.take() {
             // A request that is still connecting must not start a handler after its shard has moved.
             let was_sent = body.take().is_none();
@@ -97,48 +96,21 @@ impl<'a> Exchange<'a> {
     }
 }
 
-/// A request body that a cancellation can take back until the connection has read it.
-#[derive(Clone)]
-struct WithdrawableBody(Arc<Mutex<Option<Bytes>>>);
-
-impl WithdrawableBody {
-    fn take(&self) -> Option<Bytes> {
-        self.0.lock().take()
-    }
-}
-
-impl Body for WithdrawableBody {
-    type Data = Bytes;
-    type Error = Infallible;
-
-    fn poll_frame(
-        self: Pin<&mut Self>,
-        _: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        Poll::Ready(self.take().map(|bytes| Ok(Frame::data(bytes))))
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        SizeHint::with_exact(self.0.lock().as_ref().map_or(0, Bytes::len) as u64)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use tokio::net::TcpListener;
 
     use super::*;
-    use crate::forward::http_client;
 
     #[tokio::test]
     async fn request_that_is_cancelled_while_it_connects_is_not_sent() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap()).parse().unwrap();
-        let request = http_client(&url, |builder| builder).unwrap().post(url);
+        let connections = Connections::new(url);
         let message = Message::builder().key("a").build();
 
         let mut exchange = Exchange::new(&message);
-        assert!(exchange.send(request, b"{}".to_vec()).now_or_never().is_none());
+        assert!(exchange.send(&connections, Request::new(b"{}".to_vec())).now_or_never().is_none());
         assert!(exchange.abandon().now_or_never().is_some());
     }
 }

@@ -4,6 +4,7 @@ use std::convert::Infallible;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use anyhow::Context;
 use reqwest::StatusCode;
 use rsc_process::client::counter::{Counter, Guard};
 use tokio::sync::{Mutex, watch};
@@ -11,7 +12,7 @@ use tokio::time::{Instant, sleep};
 use url::Url;
 
 use super::application::WAITING;
-use super::{http_client, root_cause};
+use super::root_cause;
 use crate::secret::Secret;
 
 const INTERVAL: Duration = Duration::from_millis(500);
@@ -95,9 +96,11 @@ impl HealthCheck {
     }
 
     fn with_timeout(url: Url, secret: Option<Secret>, timeout: Duration) -> anyhow::Result<Self> {
+        let builder = rsc_client::http::client_builder(std::slice::from_ref(&url), None)?;
+        // A connection that stays open would block a single-threaded server.
+        let builder = builder.timeout(timeout).pool_max_idle_per_host(0);
         Ok(HealthCheck {
-            // A connection that stays open would block a single-threaded server.
-            client: http_client(&url, |builder| builder.timeout(timeout).pool_max_idle_per_host(0))?,
+            client: builder.build().context("failed to create the HTTP client")?,
             url,
             secret,
             timeout,
@@ -221,11 +224,11 @@ impl HealthCheck {
         match result {
             Ok(mut response) if response.status().is_success() => {
                 // Closing early would put an error into the server's log.
-                let _ = super::response::discard_body(&mut response).await;
+                while let Ok(Some(_)) = response.chunk().await {}
                 Outcome::Up
             }
             Ok(response) => Outcome::Down(format!("HTTP {}", response.status().as_u16())),
-            Err(error) => Outcome::Down(root_cause(error)),
+            Err(error) => Outcome::Down(root_cause(error.without_url())),
         }
     }
 

@@ -1,6 +1,7 @@
 //! `--forward`: one consumer per stream, whose handler posts each message to the application.
 
 mod application;
+mod connections;
 mod exchange;
 mod health;
 mod request;
@@ -11,10 +12,10 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::Context;
 use futures_util::StreamExt;
 use futures_util::future::{join, join_all};
 use futures_util::stream::FuturesUnordered;
+use hyper::Uri;
 use parking_lot::Mutex;
 use rsc_client::consumer::{
     BoxError, CallControl, Consumer, ConsumerBuilder, MemberRejected, Message, StopReport,
@@ -28,7 +29,7 @@ use rsc_protocol::names::check_stream_prefix;
 use tokio::sync::SetOnce;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
-use url::Url;
+use url::{Position, Url};
 
 use self::application::{Application, WAITING};
 use self::exchange::{Exchange, run_until_cancelled};
@@ -52,6 +53,8 @@ pub(super) struct Forwarder {
 struct Route {
     stream: String,
     url: Url,
+    /// The path and the query of `url`.
+    target: Uri,
     application: Arc<Application>,
     consumer: Mutex<Option<Consumer>>,
     /// Whether `--handoff-wait` is set, with which the sidecar stays while a request retains its key.
@@ -96,6 +99,7 @@ impl Forwarder {
             };
             routes.push(Arc::new(Route {
                 stream: stream.to_owned(),
+                target: request_target(&url)?,
                 url,
                 application,
                 consumer: Mutex::default(),
@@ -195,7 +199,7 @@ impl Route {
         log: &ConsumerLog,
     ) -> Result<(), BoxError> {
         let mut exchange = Exchange::new(message);
-        let delivery = log.handle(message, self.application.deliver(&self.url, &mut exchange));
+        let delivery = log.handle(message, self.application.deliver(&self.target, &mut exchange));
         let interruption = match run_until_cancelled(message, control, delivery).await {
             Ok(result) => return result,
             Err(interruption) => interruption,
@@ -261,19 +265,13 @@ fn parse_url(flag: &str, text: &str) -> Result<Url, UsageError> {
     Ok(url)
 }
 
-/// Creates a client that uses no proxy and follows no redirect.
-fn http_client(
-    url: &Url,
-    configure: impl FnOnce(reqwest::ClientBuilder) -> reqwest::ClientBuilder,
-) -> anyhow::Result<reqwest::Client> {
-    let builder = rsc_client::http::client_builder(std::slice::from_ref(url), None)?;
-    configure(builder).build().context("failed to create the HTTP client")
+/// Returns the path and the query of `url`.
+fn request_target(url: &Url) -> Result<Uri, UsageError> {
+    let target = url[Position::BeforePath..Position::AfterQuery].parse();
+    target.map_err(|error| UsageError::new(format!("--forward: invalid path or query: {error}")))
 }
 
-/// Describes a failed request without its URL.
-fn root_cause(error: reqwest::Error) -> String {
-    if error.is_timeout() {
-        return std::io::ErrorKind::TimedOut.to_string();
-    }
-    anyhow::Error::new(error.without_url()).root_cause().to_string()
+/// Describes a failed request.
+fn root_cause(error: impl Into<anyhow::Error>) -> String {
+    error.into().root_cause().to_string()
 }

@@ -10,6 +10,18 @@ use rsc_protocol::{FencingToken, envelope};
 use serde::Serialize;
 use serde_json::value::RawValue;
 
+/// Enough for the body of a typical message, apart from its fields.
+const METADATA_BYTES: usize = 384;
+
+/// Returns the body for `message`.
+pub(super) fn to_json(message: &Message) -> serde_json::Result<Vec<u8>> {
+    // A buffer that grows after a large field would copy that field again.
+    let field_bytes: usize = message.fields().map(|(name, value)| name.len() + value.len()).sum();
+    let mut json = Vec::with_capacity(METADATA_BYTES + field_bytes);
+    serde_json::to_writer(&mut json, &Body::new(message))?;
+    Ok(json)
+}
+
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Body<'a> {
@@ -34,7 +46,7 @@ pub(crate) struct Body<'a> {
 }
 
 impl<'a> Body<'a> {
-    pub(super) fn new(message: &'a Message) -> Self {
+    fn new(message: &'a Message) -> Self {
         let mut body = Body::with_raw_data(message);
         body.published_at = Some(humantime::format_rfc3339_millis(message.published_at()).to_string());
         body.data = body.fields.get(envelope::DATA).copied().and_then(|text| serde_json::from_str(text).ok());

@@ -3,12 +3,13 @@
 use std::sync::Once;
 use std::time::{Duration, SystemTime};
 
-use reqwest::header::RETRY_AFTER;
-use reqwest::{Response, StatusCode};
+use hyper::StatusCode;
+use hyper::header::RETRY_AFTER;
 use rsc_client::consumer::{BoxError, Declined, Permanent, Unfinished};
 use thiserror::Error;
 use tokio::time::timeout;
 
+use super::connections::Response;
 use super::root_cause;
 
 /// A 422 makes a dead letter only if this header is `true`. Frameworks answer 422 by themselves to a message that
@@ -82,7 +83,7 @@ fn explain_retry_of_422() {
 }
 
 /// Reads a body to its end. The caller limits the time.
-pub(super) async fn discard_body(response: &mut Response) -> reqwest::Result<()> {
+pub(super) async fn discard_body(response: &mut Response) -> hyper::Result<()> {
     while response.chunk().await?.is_some() {}
     Ok(())
 }
