@@ -34,21 +34,21 @@ impl Input {
         self.key.len() + self.data.len()
     }
 
-    /// Returns the names and the values of the message's fields.
-    pub(crate) fn fields<'a>(&'a self, sequence: &'a str, sent_at: &'a str) -> [(&'static str, &'a [u8]); 4] {
-        [
-            ("key", self.key.as_slice()),
-            ("sequence", sequence.as_bytes()),
-            ("sent_at", sent_at.as_bytes()),
-            (envelope::DATA, self.data.as_slice()),
-        ]
+    /// Returns the names and the values of the fields that precede `data`.
+    pub(crate) fn metadata<'a>(
+        &'a self,
+        sequence: &'a str,
+        sent_at: &'a str,
+    ) -> [(&'static str, &'a [u8]); 3] {
+        [("key", self.key.as_slice()), ("sequence", sequence.as_bytes()), ("sent_at", sent_at.as_bytes())]
     }
 
     /// Returns the size that `--max-message-size` limits.
     fn message_size(&self, sequence: u64) -> usize {
         let sequence = sequence.to_string();
         let sent_at = now_us().to_string();
-        self.fields(&sequence, &sent_at).iter().map(|(name, value)| name.len() + value.len()).sum()
+        let fields = self.metadata(&sequence, &sent_at).into_iter().chain([(envelope::DATA, &*self.data)]);
+        fields.map(|(name, value)| name.len() + value.len()).sum()
     }
 }
 

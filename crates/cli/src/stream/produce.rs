@@ -18,7 +18,7 @@ use rsc_process::connection::ConnectionArguments;
 use rsc_process::log_writer::print_line;
 use rsc_process::logging::{LogFormat, report_lost_lines};
 use rsc_process::signals::Signals;
-use rsc_protocol::pluralize;
+use rsc_protocol::{envelope, pluralize};
 use serde::Serialize;
 use tokio::time::Instant;
 
@@ -334,11 +334,11 @@ async fn publish(
     for (sequence, line) in (first_sequence..).zip(lines) {
         let sequence = sequence.to_string();
         let mut message = Message::new(&line.key);
-        for (name, value) in line.fields(&sequence, &sent_at) {
+        for (name, value) in line.metadata(&sequence, &sent_at) {
             message = message.field(name, value);
         }
         keys.push(line.key);
-        messages.push(message);
+        messages.push(message.owned_field(envelope::DATA, line.data));
     }
     let outcomes = producer.publish_batch(messages).await;
     // While Redis is away, messages fail at once. At that speed, an outage would use up the whole input.
@@ -361,6 +361,9 @@ async fn report(call: &CompletedCall, counts: &mut Counts, shutdown: &mut Shutdo
                 counts.first_failed_line = counts.first_failed_line.or(counts.last_line);
             }
         }
+    }
+    if !shutdown.log.is_enabled() {
+        return Ok(());
     }
     let lines: Vec<LogLine<'_>> = (call.first_sequence..)
         .zip(&call.keys)

@@ -2,7 +2,7 @@
 
 use std::sync::LazyLock;
 
-use ::redis::{Arg, Cmd, Script, cmd};
+use ::redis::{Arg, Cmd, RedisWrite, Script, cmd};
 use rsc_protocol::envelope;
 use rsc_protocol::ordering::{MAX_PUBLISH_FIELDS, PUBLISH_LUA, PUBLISH_ONCE_LUA, ShardLayout};
 
@@ -11,6 +11,11 @@ use super::message::Message;
 
 pub(super) static PUBLISH_SCRIPT: LazyLock<Lua> = LazyLock::new(|| Lua::new(PUBLISH_LUA));
 pub(super) static RECEIPT_SCRIPT: LazyLock<Lua> = LazyLock::new(|| Lua::new(PUBLISH_ONCE_LUA));
+
+/// The digits of a `u64`.
+const MAX_NUMBER_BYTES: usize = 20;
+/// A batch has three arguments for its layout, two for its marker and three for its receipt.
+const OTHER_ARGUMENTS: usize = 8;
 
 /// A script that is called by its hash.
 pub(super) struct Lua {
@@ -60,8 +65,16 @@ pub(super) fn check_message(message: &Message, max_size: usize) -> Result<(), Pu
 pub(super) fn write_batch<'a>(
     call: &mut Cmd,
     layout: ShardLayout,
-    messages: impl Iterator<Item = &'a Message>,
+    messages: impl Iterator<Item = &'a Message> + Clone,
 ) {
+    // A command that grows after a large value would copy that value again.
+    let field_sizes = |message: &'a Message| {
+        let sizes = message.stored_fields().flat_map(|(name, value)| [name.len(), value.len()]);
+        [MAX_NUMBER_BYTES, "*".len()].into_iter().chain(sizes)
+    };
+    call.reserve_space_for_args(
+        messages.clone().flat_map(field_sizes).chain([MAX_NUMBER_BYTES; OTHER_ARGUMENTS]),
+    );
     call.arg(layout.epoch).arg(layout.shard_count).arg(layout.previous_shard_count);
     for message in messages {
         call.arg(1 + 2 * message.stored_fields().count()).arg("*");

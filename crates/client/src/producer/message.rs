@@ -56,6 +56,14 @@ impl Message {
         self
     }
 
+    /// Like [`Self::field`], without copying the value.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn owned_field(mut self, name: &str, value: Vec<u8>) -> Self {
+        self.fields.push((name.into(), value));
+        self
+    }
+
     /// Sets the W3C `traceparent` and `tracestate`, instead of taking them from the current span.
     #[must_use]
     pub fn trace_context(mut self, traceparent: impl Into<String>, tracestate: Option<String>) -> Self {

@@ -256,7 +256,7 @@ impl<'a> Request<'a> {
         }
     }
 
-    fn messages(&self) -> impl Iterator<Item = &Message> {
+    fn messages(&self) -> impl Iterator<Item = &Message> + Clone {
         self.messages.iter().map(|(messages, index)| &messages[*index])
     }
 
