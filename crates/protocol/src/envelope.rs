@@ -53,8 +53,6 @@ pub fn parse_original(stream_prefix: &str, value: &[u8]) -> Option<MessageRef> {
 
 /// The fields that precede the original envelope and fields in a dead letter.
 pub mod dead_letter {
-    use std::collections::BTreeSet;
-
     /// The key of the shard that held the message, such as `order-events:3`.
     pub const STREAM: &str = "rsc-stream";
     /// The message's ID in that shard.
@@ -75,9 +73,12 @@ pub mod dead_letter {
     /// Splits a dead letter into its header and the original fields, which may reuse the header's names.
     #[must_use]
     pub fn split<T: AsRef<[u8]>>(fields: &Fields<T>) -> (&Fields<T>, &Fields<T>) {
-        let mut unseen = BTreeSet::from(HEADER_FIELDS.map(str::as_bytes));
+        let mut is_seen = [false; HEADER_FIELDS.len()];
         // The header ends at the first field that is not a header field, or that repeats one.
-        let header = fields.iter().take_while(|(name, _)| unseen.remove(name.as_ref()));
+        let header = fields.iter().take_while(|(name, _)| {
+            let position = HEADER_FIELDS.iter().position(|known| known.as_bytes() == name.as_ref());
+            position.is_some_and(|position| !std::mem::replace(&mut is_seen[position], true))
+        });
         fields.split_at(header.count())
     }
 }

@@ -1,5 +1,6 @@
 //! Trims, moves and deletes messages.
 
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 
 use async_trait::async_trait;
@@ -163,13 +164,13 @@ impl StreamData for RedisStore {
 }
 
 /// Returns the arguments of `publish.lua`.
-fn publish_arguments(layout: ShardLayout, messages: &[NewMessage]) -> Vec<Vec<u8>> {
-    let layout = layout_arguments(layout);
-    let mut arguments: Vec<Vec<u8>> = layout.into_iter().map(String::into_bytes).collect();
+fn publish_arguments(layout: ShardLayout, messages: &[NewMessage]) -> Vec<Cow<'_, [u8]>> {
+    let owned = |text: String| Cow::Owned(text.into_bytes());
+    let mut arguments: Vec<Cow<'_, [u8]>> = layout_arguments(layout).into_iter().map(owned).collect();
     for fields in messages {
-        arguments.push((1 + 2 * fields.len()).to_string().into_bytes());
-        arguments.push(b"*".to_vec());
-        arguments.extend(fields.iter().flat_map(|(name, value)| [name.clone(), value.clone()]));
+        arguments.push(owned((1 + 2 * fields.len()).to_string()));
+        arguments.push(b"*".into());
+        arguments.extend(fields.iter().flat_map(|(name, value)| [name.into(), value.into()]));
     }
     arguments
 }
