@@ -5,7 +5,9 @@
 /// Names come from clients and could otherwise inject terminal escape sequences. A joiner inside an
 /// emoji or a Persian word is part of the text, and stays.
 pub fn escaped(text: &str) -> String {
-    let is_hidden = |character: char| character.is_control() || is_invisible(character);
+    if !has_hidden(text) {
+        return text.to_owned();
+    }
     let can_be_joined = |character: char| character >= '\u{600}' && !is_hidden(character);
     let mut shown = String::with_capacity(text.len());
     let mut characters = text.chars().peekable();
@@ -30,10 +32,13 @@ pub fn escaped_lines(text: &str) -> String {
 
 /// Like [`escaped`], but uses JSON escapes. In valid JSON these characters occur only in strings.
 pub fn json_escaped(document: &str) -> String {
+    if !has_hidden(document) {
+        return document.to_owned();
+    }
     let mut shown = String::with_capacity(document.len());
     for character in document.chars() {
         let is_layout = matches!(character, '\n' | '\t' | '\r');
-        if !is_layout && (character.is_control() || is_invisible(character)) {
+        if !is_layout && is_hidden(character) {
             let mut units = [0; 2];
             for unit in character.encode_utf16(&mut units) {
                 shown.push_str(&format!("\\u{unit:04x}"));
@@ -43,6 +48,16 @@ pub fn json_escaped(document: &str) -> String {
         }
     }
     shown
+}
+
+fn has_hidden(text: &str) -> bool {
+    // Unlike `all`, this checks many bytes with one instruction.
+    let is_printable_ascii = text.bytes().fold(true, |so_far, byte| so_far & matches!(byte, b' '..=b'~'));
+    !is_printable_ascii && text.contains(is_hidden)
+}
+
+fn is_hidden(character: char) -> bool {
+    character.is_control() || is_invisible(character)
 }
 
 fn is_invisible(character: char) -> bool {

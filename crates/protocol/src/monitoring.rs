@@ -2,9 +2,12 @@
 //!
 //! The data is diagnostic only. Unknown values are `null`, never 0.
 
+use std::fmt;
+
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use serde::de::Error as _;
+use serde::de::value::MapAccessDeserializer;
+use serde::de::{Error, MapAccess, Visitor};
 use serde::ser::SerializeMap;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -51,16 +54,31 @@ impl Serialize for FieldText {
 
 impl<'de> Deserialize<'de> for FieldText {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_any(FieldTextVisitor)
+    }
+}
+
+/// Unlike an untagged enum, this does not buffer the text first.
+struct FieldTextVisitor;
+
+impl<'de> Visitor<'de> for FieldTextVisitor {
+    type Value = FieldText;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("a string, or an object with the field base64")
+    }
+
+    fn visit_str<E: Error>(self, text: &str) -> Result<FieldText, E> {
+        Ok(FieldText(text.into()))
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<FieldText, A::Error> {
         #[derive(Deserialize)]
-        #[serde(untagged)]
-        enum Repr {
-            Text(String),
-            Bytes { base64: String },
+        struct Binary {
+            base64: String,
         }
-        Ok(FieldText(match Repr::deserialize(deserializer)? {
-            Repr::Text(text) => text.into_bytes(),
-            Repr::Bytes { base64 } => STANDARD.decode(base64).map_err(D::Error::custom)?,
-        }))
+        let Binary { base64 } = Binary::deserialize(MapAccessDeserializer::new(map))?;
+        STANDARD.decode(base64).map(FieldText).map_err(A::Error::custom)
     }
 }
 

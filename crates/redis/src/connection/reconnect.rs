@@ -71,7 +71,10 @@ async fn await_reply<T>(
 /// Sends `commands` together, and returns their replies, which include server errors.
 ///
 /// A redis-rs pipeline must own its commands. A single one, such as a batch of messages, needs no pipeline.
-async fn send_all(connection: &mut MultiplexedConnection, commands: Cow<'_, [Cmd]>) -> RedisResult<Vec<Value>> {
+async fn send_all(
+    connection: &mut MultiplexedConnection,
+    commands: Cow<'_, [Cmd]>,
+) -> RedisResult<Vec<Value>> {
     if let [command] = &*commands {
         return Ok(vec![connection.send_packed_command(command).await?]);
     }

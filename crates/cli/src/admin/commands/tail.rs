@@ -8,10 +8,12 @@
 //! Messages that exceed a shard's share are dropped, and fetched again when it is their turn.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::fmt::Write;
 use std::time::Duration;
 
 use clap::Args;
 use rsc_client::message_id;
+use rsc_process::escape::json_escaped;
 use rsc_process::log_writer::print_line;
 use rsc_protocol::controls::Position;
 use rsc_protocol::keys::shard_key;
@@ -19,15 +21,15 @@ use rsc_protocol::monitoring::{EntryId, FieldText, Message, MessagesResponse, Of
 use rsc_protocol::requested_time::{RequestedPosition, TimeError};
 use rsc_protocol::routing::ProducerRouting;
 use rsc_protocol::{ErrorCode, Timestamp, envelope};
+use serde::Serialize;
 use serde::de::IgnoredAny;
-use serde_json::json;
 
 use super::key_search::KeySearch;
 use super::outage::OutageTolerance;
 use super::selection::parse_base64_key;
 use crate::admin::api::client::{Client, monitoring_path};
 use crate::admin::args::CommonArguments;
-use crate::admin::error::CommandResult;
+use crate::admin::error::{CommandError, CommandResult};
 use crate::admin::output::format::{escaped, quoted, wire_name};
 use crate::admin::output::screen::Screen;
 use crate::admin::times::redis_time;
@@ -36,6 +38,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub(super) const PAGE_SIZE: usize = 500;
 /// The memory for the unprinted messages of all shards.
 pub(super) const BUFFER_BYTES: usize = 32 << 20;
+/// Lines are written together up to this size, which is that of a pipe.
+const OUTPUT_BYTES: usize = 64 << 10;
 
 /// Print a stream's messages without consuming them.
 ///
@@ -115,6 +119,7 @@ pub(crate) async fn tail(client: &Client, screen: &Screen, arguments: &TailArgum
         any_group: None,
         cursors: BTreeMap::new(),
         search_cursor: None,
+        output: String::new(),
     };
     tail.poll(arguments.since.is_none().then_some(arguments.last)).await?;
     if !arguments.follow {
@@ -145,6 +150,21 @@ struct Tail<'a> {
     cursors: BTreeMap<u32, EntryId>,
     /// With `--key`, the cursor for the messages that have not been printed.
     search_cursor: Option<String>,
+    /// The lines that have not been written yet, without the last line feed. It is empty during a request.
+    output: String,
+}
+
+/// A message with `--output json`.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct JsonLine<'a> {
+    fields: &'a [(FieldText, FieldText)],
+    id: EntryId,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    omitted_bytes: Option<u64>,
+    shard_index: u32,
+    stream_key: &'a str,
+    time: Timestamp,
 }
 
 /// Bounds in the syntax of `XRANGE`, where a leading `(` excludes the ID.
@@ -183,6 +203,7 @@ impl Reader {
 
     /// Buffers the first `required` messages of `page`, and further ones up to `max_bytes`.
     fn store(&mut self, page: MessagesResponse, range: IdRange, required: usize, max_bytes: usize) {
+        let count = page.messages.len();
         let mut bytes = 0;
         for (index, message) in page.messages.into_iter().enumerate() {
             bytes += message.memory_size();
@@ -192,7 +213,9 @@ impl Reader {
             }
             self.buffer.push_back(message);
         }
-        self.limit = (self.limit * 2).min(PAGE_SIZE);
+        // A page beyond the share would be fetched twice.
+        let fitting = max_bytes.saturating_mul(count) / bytes.max(1);
+        self.limit = (self.limit * 2).min(fitting).clamp(1, PAGE_SIZE);
         if let Some(next) = page.next {
             self.resume_at(next, range);
         }
@@ -205,6 +228,13 @@ struct Merge {
     /// Each reader under the ID of its next message, and its shard.
     heads: BTreeMap<(EntryId, u32), Reader>,
     bytes_per_shard: usize,
+}
+
+impl Merge {
+    /// Returns whether the first message of an ascending merge is not in memory.
+    fn must_fetch_next(&self) -> bool {
+        self.heads.first_key_value().is_some_and(|(_, reader)| reader.buffer.is_empty())
+    }
 }
 
 impl Tail<'_> {
@@ -255,6 +285,10 @@ impl Tail<'_> {
         let mut merge = self.merge(ranges, SortOrder::Asc, PAGE_SIZE).await?;
         while let Some((message, reader)) = self.pop(&mut merge).await? {
             self.print(reader.shard, &message)?;
+            // A request can fail or take long, and the cursors have passed these lines.
+            if reader.buffer.is_empty() || merge.must_fetch_next() || self.output.len() >= OUTPUT_BYTES {
+                self.flush()?;
+            }
             self.push(&mut merge, reader).await?;
         }
         for (shard, end) in ends {
@@ -357,14 +391,34 @@ impl Tail<'_> {
         let id = message.id;
         let key = shard_key(&self.arguments.stream, shard);
         let time = time_of(id);
-        if self.screen.is_json() {
-            let mut line = json!({"time": time, "streamKey": key, "shardIndex": shard, "id": id, "fields": message.fields});
-            if let Some(bytes) = message.omitted_bytes {
-                line["omittedBytes"] = bytes.into();
-            }
-            return self.screen.json(&line.to_string());
+        if !self.output.is_empty() {
+            self.output.push('\n');
         }
-        Screen::write(&format!("{time}  {}  {id}  {}", escaped(&key), format_without_epoch(message)))
+        if self.screen.is_json() {
+            let Message { fields, omitted_bytes, .. } = message;
+            let line = JsonLine {
+                fields,
+                id,
+                omitted_bytes: *omitted_bytes,
+                shard_index: shard,
+                stream_key: &key,
+                time,
+            };
+            let line =
+                serde_json::to_string(&line).map_err(|error| CommandError::failed(error.to_string()))?;
+            self.output.push_str(&json_escaped(&line));
+        } else {
+            // Writing to a string cannot fail.
+            let _ = write!(self.output, "{time}  {}  {id}  ", escaped(&key));
+            push_fields(&mut self.output, message, is_not_epoch);
+        }
+        Ok(())
+    }
+
+    fn flush(&mut self) -> CommandResult {
+        let written = Screen::write(&self.output);
+        self.output.clear();
+        written
     }
 }
 
@@ -379,15 +433,23 @@ fn is_json_structure(text: &str) -> bool {
 
 /// Formats a message's fields on one line, as `name=value`. Unusual text is quoted, unless it is JSON.
 pub(super) fn format_fields(message: &Message) -> String {
-    format_selected_fields(message, |_| true)
+    let mut line = String::new();
+    push_fields(&mut line, message, |_| true);
+    line
 }
 
 /// Like [`format_fields`], without the field that only consumers need to keep key order.
 pub(super) fn format_without_epoch(message: &Message) -> String {
-    format_selected_fields(message, |name| name != envelope::EPOCH.as_bytes())
+    let mut line = String::new();
+    push_fields(&mut line, message, is_not_epoch);
+    line
 }
 
-fn format_selected_fields(message: &Message, is_shown: impl Fn(&[u8]) -> bool) -> String {
+fn is_not_epoch(name: &[u8]) -> bool {
+    name != envelope::EPOCH.as_bytes()
+}
+
+fn push_fields(line: &mut String, message: &Message, is_shown: impl Fn(&[u8]) -> bool) {
     let is_special = |character: char| {
         matches!(character, '=' | '\\') || (character.is_whitespace() && !character.is_control())
     };
@@ -396,8 +458,12 @@ fn format_selected_fields(message: &Message, is_shown: impl Fn(&[u8]) -> bool) -
         Ok(text) if is_json_structure(text) => escaped(text),
         _ => quoted(bytes),
     };
-    let shown = message.fields.iter().filter(|(name, _)| is_shown(&name.0));
-    let fields = shown.map(|(name, value)| format!("{}={}", text(name), text(value)));
-    let omitted = message.omitted_bytes.map(|bytes| format!("({bytes} bytes omitted)"));
-    Vec::from_iter(fields.chain(omitted)).join(" ")
+    let mut separator = "";
+    for (name, value) in message.fields.iter().filter(|(name, _)| is_shown(&name.0)) {
+        line.extend([separator, &text(name), "=", &text(value)]);
+        separator = " ";
+    }
+    if let Some(bytes) = message.omitted_bytes {
+        line.push_str(&format!("{separator}({bytes} bytes omitted)"));
+    }
 }

@@ -60,14 +60,16 @@ pub(crate) fn toned(text: impl Into<String>, tone: Tone) -> Field {
 /// Quotes a key or a payload, so that different bytes never look alike. Binary data gets `\xNN` escapes.
 pub(crate) fn quoted(bytes: &[u8]) -> String {
     let Ok(text) = str::from_utf8(bytes) else { return format!("\"{}\"", bytes.escape_ascii()) };
+    let is_special =
+        |character: char| matches!(character, '"' | '\\') || (character.is_whitespace() && character != ' ');
     let mut inner = String::with_capacity(text.len());
-    for character in text.chars() {
-        if matches!(character, '"' | '\\') || (character.is_whitespace() && character != ' ') {
-            inner.extend(character.escape_default());
-        } else {
-            inner.push(character);
-        }
+    let mut copied_until = 0;
+    for (position, special) in text.match_indices(is_special) {
+        inner.push_str(&text[copied_until..position]);
+        inner.extend(special.escape_default());
+        copied_until = position + special.len();
     }
+    inner.push_str(&text[copied_until..]);
     format!("\"{}\"", escaped(&inner))
 }
 
