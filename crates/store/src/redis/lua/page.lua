@@ -16,7 +16,7 @@ local kind = call('TYPE', stream).ok
 local entries = {}
 local count = 0
 local bytes = 0
--- Redis would format a number anew for each call.
+-- A string, because Redis would have to format a number for each call.
 local batch_size = '1'
 while kind == 'stream' do
   local batch = call(command, stream, start, last_id, 'COUNT', batch_size)

@@ -29,7 +29,7 @@ const KEYS: u64 = 1_000;
 /// The highest acceptable CPU time on a path with a target, in percent of the baseline's.
 const MAX_PERCENT_OF_BASELINE: f64 = 50.0;
 
-/// What happens to the messages.
+/// The path that the messages take.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Work {
     /// `rsc consume`, with one message for each call of its handler.
