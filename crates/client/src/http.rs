@@ -182,7 +182,9 @@ impl<'de> Deserialize<'de> for NoSuccess {
 /// Fails if the body cannot be received.
 pub async fn decode<T: DeserializeOwned>(response: Response) -> Result<Decoded<T>, reqwest::Error> {
     let is_success = response.status().is_success();
-    let text = response.text().await?;
+    // `Response::text` copies the body, and checks it several times more slowly.
+    let text = String::from_utf8(response.bytes().await?.into())
+        .unwrap_or_else(|error| String::from_utf8_lossy(error.as_bytes()).into_owned());
     if is_success {
         return Ok(match serde_json::from_str(&text) {
             Ok(body) => Decoded::Success { body, text },
