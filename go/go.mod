@@ -1,0 +1,3 @@
+module rsc.invalid/rsc
+
+go 1.27
