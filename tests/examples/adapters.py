@@ -70,6 +70,13 @@ class Rust(Example):
         return ["env", f"LISTEN=127.0.0.1:{port}", str(Path(RSC).with_name("billing"))]
 
 
+class Go(Example):
+    name = "go"
+
+    def server(self, port: int) -> list[str]:
+        return ["env", f"LISTEN=127.0.0.1:{port}", str(Path(RSC).parents[1] / "go/billing")]
+
+
 class Java(Example):
     name = "java"
 

@@ -17,7 +17,7 @@ from urllib.parse import urlsplit
 import httpx2
 import psycopg
 import pytest
-from adapters import EXAMPLES, Django, Example, Java, Node, Python, Rust
+from adapters import EXAMPLES, Django, Example, Go, Java, Node, Python, Rust
 from servers import REDIS_SERVER, ROOT, RSC, Servers, free_port, is_listening, wait_until
 from support import Program, Stream, in_thread
 
@@ -82,7 +82,7 @@ def run(example: Example) -> Iterator[Running]:
 
 
 each_example = pytest.mark.parametrize(
-    "example", [Python(), Django(), Node(), Java(), Rust()], ids=name_of
+    "example", [Python(), Django(), Node(), Java(), Go(), Rust()], ids=name_of
 )
 
 
@@ -186,9 +186,10 @@ def test_event_in_node_has_the_current_trace(name: str) -> None:
     subprocess.run(command, cwd=EXAMPLES / name, check=True, timeout=START_SECONDS)
 
 
-def test_rust_serves_readiness_and_metrics() -> None:
-    with run(Rust()) as running:
-        assert running.client.get("/ready").is_success
+@pytest.mark.parametrize("example", [Go(), Rust()], ids=name_of)
+def test_service_has_readiness_and_metrics(example: Example) -> None:
+    with run(example) as running:
+        wait_until(lambda: running.client.get("/ready").is_success)
         wait_until(lambda: 'stream="order-events"' in running.client.get("/metrics").text)
 
 
@@ -240,7 +241,7 @@ class CoordinatorProxy(socketserver.ThreadingTCPServer):
 
 
 # In Java, the starter replaces a consumer that has died.
-@pytest.mark.parametrize("example", [Python(), Django(), Node(), Rust()], ids=name_of)
+@pytest.mark.parametrize("example", [Python(), Django(), Node(), Go(), Rust()], ids=name_of)
 def test_process_whose_consumer_has_died_exits_with_1(example: Example) -> None:
     with Deployment(rsc=RSC, redis_server=REDIS_SERVER) as deployment, Servers() as servers:
         streams = [Stream(deployment, name=name, group="billing") for name in example.streams]

@@ -1,4 +1,4 @@
-//! Runs the programs in `examples` behind a real sidecar.
+//! Runs the program in `examples/sidecar` behind a real sidecar.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -101,17 +101,6 @@ fn assert_guide_shows(language: &str, path: &str) {
 
 #[tokio::test]
 async fn node_example_consumes_and_publishes() {
+    assert_guide_shows("js", "examples/sidecar/app.mjs");
     check(Command::new("node").arg("examples/sidecar/app.mjs")).await;
-}
-
-#[tokio::test]
-async fn go_example_consumes_and_publishes() {
-    assert_guide_shows("go", "examples/go/main.go");
-    // Killing `go run` would leave the program running.
-    let directory = tempfile::tempdir().unwrap();
-    let program = directory.path().join("app");
-    let mut build = Command::new("go");
-    build.args(["build", "-o"]).arg(&program).arg("examples/go/main.go");
-    assert!(build.env("GOCACHE", format!("{}/go", env!("CARGO_TARGET_TMPDIR"))).status().unwrap().success());
-    check(&mut Command::new(program)).await;
 }
