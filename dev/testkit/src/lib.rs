@@ -57,7 +57,7 @@ pub use crate::redis::sentinel::{RedisSentinel, SentinelSettings};
 pub use crate::redis::server::RedisServer;
 pub use crate::redis::slot_move::SlotMove;
 pub use crate::rsc::cli::Cli;
-pub use crate::rsc::command::{CommandOutput, java_worker, rsc_path};
+pub use crate::rsc::command::{CommandOutput, go_worker, java_worker, rsc_path};
 pub use crate::rsc::daemon::{Daemon, DaemonBuilder, affinity_rank};
 pub use crate::rsc::tool::{DoctorReport, Finding, Tool};
 pub use crate::seed::seed;

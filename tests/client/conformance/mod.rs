@@ -99,6 +99,15 @@ suite!(
     consuming::frozen_parent_loses_its_keys_and_starts_no_old_call
 );
 
+suite!(
+    #[ignore = "needs the Go library: scripts/go verify"]
+    with_go,
+    Language::Go,
+    consuming::handler_that_goes_on_after_its_timeout_keeps_only_its_key,
+    consuming::keys_continue_at_once_if_only_the_parent_is_killed,
+    consuming::frozen_parent_loses_its_keys_and_starts_no_old_call
+);
+
 mod wrong_worker {
     use super::*;
 

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use parking_lot::Mutex;
-use rsc_testkit::{java_worker, rsc_path, wait_until};
+use rsc_testkit::{go_worker, java_worker, rsc_path, wait_until};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use serde::Deserialize;
 use serde_json::Value;
@@ -23,6 +23,7 @@ pub(super) enum Language {
     Python(&'static str),
     Node,
     Java,
+    Go,
 }
 
 /// A message as a handler has received it. Its key and its fields are in Base64.
@@ -96,6 +97,7 @@ impl Language {
                 command
             }
             Language::Java => java_worker("ConformanceWorker"),
+            Language::Go => go_worker("conformance"),
             Language::Node => {
                 let mut command = Command::new("node");
                 command.arg("node/build/conformance-worker.mjs");

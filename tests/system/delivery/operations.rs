@@ -4,7 +4,7 @@
 //! repeats a run, and `WITHOUT` leaves out operations, for example `WITHOUT=redrive,new-group`.
 
 use crate::delivery::harness::{Deployment, Operations, Operator, Servers, draw_round};
-use rsc_testkit::{DaemonBuilder, seed};
+use rsc_testkit::{DaemonBuilder, go_worker, java_worker, seed};
 
 /// The maximum number of violations of one kind that are printed.
 const MAX_SHOWN: usize = 3;
@@ -105,6 +105,15 @@ async fn long_run_with_batches_per_key() {
 #[ignore = "takes several minutes: make delivery"]
 async fn long_run_with_java_consumers() {
     let mut deployment = Deployment::start_on(Servers::single(), 2, 4, timing, &[]).await;
-    deployment.consumers.mix_in_java();
+    deployment.consumers.mix_in(|| java_worker("DeliveryWorker"));
+    run_on(deployment, rounds(), &[]).await;
+}
+
+/// Configured by `ROUNDS`.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes several minutes: make delivery"]
+async fn long_run_with_go_consumers() {
+    let mut deployment = Deployment::start_on(Servers::single(), 2, 4, timing, &[]).await;
+    deployment.consumers.mix_in(|| go_worker("delivery"));
     run_on(deployment, rounds(), &[]).await;
 }

@@ -1,6 +1,7 @@
 //! Locates and runs the `rsc` binary.
 
 use std::io::Write;
+use std::path::Path;
 use std::process::{Command, Stdio};
 
 use serde_json::Value;
@@ -78,5 +79,17 @@ pub fn java_worker(class: &str) -> Command {
     let mut command = Command::new("java");
     command.args(["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-cp", &class_path.join(":")]);
     command.arg(format!("-Drsc.program={}", rsc_path())).arg(format!("dev.rsc.{class}"));
+    command
+}
+
+/// Returns a command that runs a program in `go/internal/workers`, which `scripts/go build` has compiled.
+pub fn go_worker(name: &str) -> Command {
+    let target = std::env::var("CARGO_TARGET_DIR").unwrap_or_else(|_| "target".to_owned());
+    let mut command = Command::new(format!("{target}/go/{name}"));
+    // The worker finds `rsc` on the path.
+    let directory = Path::new(&rsc_path()).parent().unwrap().display().to_string();
+    command.env("PATH", format!("{directory}:{}", std::env::var("PATH").unwrap()));
+    // Otherwise a worker would go on after a data race, and sleep for a second before it exits.
+    command.env("GORACE", "halt_on_error=1 atexit_sleep_ms=0");
     command
 }

@@ -1,4 +1,4 @@
-//! Starts, stops and kills `rsc consume` processes, or Python and Java programs that write the same log.
+//! Starts, stops and kills `rsc consume` processes, or Python, Java and Go programs that write the same log.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -15,7 +15,7 @@ use super::coordinators::{MEMBER, PASSWORD};
 use super::history::{ProcessExit, ProcessHistory, Session};
 use super::link::Link;
 use super::shards::Shards;
-use rsc_testkit::{java_worker, rsc_path};
+use rsc_testkit::rsc_path;
 
 #[derive(Clone, Debug)]
 pub(crate) struct ConsumerConfig {
@@ -39,8 +39,8 @@ pub(crate) struct Consumers {
     programs: Vec<String>,
     /// An interpreter that has the Python package, if the group is mixed.
     python: Option<PathBuf>,
-    /// Whether every second consumer is a Java program.
-    pub(super) has_java: bool,
+    /// Returns the command of every second consumer, if that is a program on another language's library.
+    pub(super) library_worker: Option<fn() -> Command>,
     /// The applications' journal, if the consumers are sidecars.
     journal: Option<PathBuf>,
     /// Whether the applications take longer than a lease for some messages.
@@ -59,7 +59,7 @@ impl Consumers {
             directory: tempfile::tempdir().unwrap(),
             programs: vec![rsc_path()],
             python: None,
-            has_java: false,
+            library_worker: None,
             journal: None,
             has_long_jobs: false,
         }
@@ -80,9 +80,9 @@ impl Consumers {
         self.python = Some(interpreter);
     }
 
-    /// Makes new consumers alternate between Rust and Java.
-    pub(crate) fn mix_in_java(&mut self) {
-        self.has_java = true;
+    /// Makes new consumers alternate between Rust and a program on another language's library.
+    pub(crate) fn mix_in(&mut self, worker: fn() -> Command) {
+        self.library_worker = Some(worker);
     }
 
     /// Makes each new consumer the sidecar of a Node application that writes to `journal`.
@@ -124,8 +124,10 @@ impl Consumers {
 
     /// Returns the command for the next process, without the arguments of `rsc`.
     fn command(&self) -> Command {
-        if self.has_java && self.started.is_multiple_of(2) {
-            return java_worker("DeliveryWorker");
+        if let Some(worker) = self.library_worker
+            && self.started.is_multiple_of(2)
+        {
+            return worker();
         }
         let (Some(python), api @ 1..) = (&self.python, self.started % 3) else {
             return Command::new(&self.programs[self.started % self.programs.len()]);

@@ -80,7 +80,7 @@ impl Deployment {
         let shards = Shards::of(&self.redis, &self.stream.prefix, group).await;
         let mut consumers =
             Consumers::new(consumer_config(&self.redis, &self.coordinators, group, arguments), &shards);
-        consumers.has_java = self.consumers.has_java;
+        consumers.library_worker = self.consumers.library_worker;
         consumers
     }
 

@@ -90,8 +90,8 @@ impl Operator {
         ];
         for group in &mut groups {
             group.expect_from(0);
-            // A Java consumer logs a shard only with its first call.
-            let logging = if group.consumers.has_java { 1 } else { group.links.len() };
+            // A Java or Go consumer logs a shard only with its first call.
+            let logging = if group.consumers.library_worker.is_some() { 1 } else { group.links.len() };
             let has_started = async || (0..logging).all(|index| !group.shards_of(index).is_empty());
             wait_until("every consumer has a shard", has_started).await;
         }
