@@ -17,7 +17,7 @@ dev: ## Run the demo; pass flags with ARGS='--listen 127.0.0.1:9000'
 	@exec "$${CARGO_TARGET_DIR:-target}/debug/rsc" dev $(ARGS)
 
 EXAMPLE ?= python
-example: ## Run a service with a database and an outbox (EXAMPLE=python|django|node|java|rust)
+example: ## Run a service with a database and an outbox (EXAMPLE=python|django|node|java|go|rust)
 	@scripts/install-tools example-$(EXAMPLE)
 	@exec scripts/examples run $(EXAMPLE) $(ARGS)
 
@@ -89,6 +89,7 @@ MESSAGES ?= 10000000
 ROUNDS ?= 10
 delivery: redis ## Account for every message through crashes and random operations (MESSAGES, ROUNDS, TEST_SEED)
 	scripts/java build
+	scripts/go build
 	MESSAGES=$(MESSAGES) ROUNDS=$(ROUNDS) $(CARGO) test --locked --release --test system -- \
 	  --ignored --nocapture --test-threads 1 delivery::crashes::long_run delivery::operations::long_run
 
@@ -120,7 +121,7 @@ bench-relay: ## Measure rsc relay beside that of 0.11.0; needs the Git history (
 	scripts/install-tools all
 	scripts/bench-relay
 
-compare: ## Run one application on rsc, Kafka, groupmq and FastStream (BENCH_PROFILE, BUILD, ARGS='--language java')
+compare: ## Run one application on rsc, Kafka, NATS, groupmq and FastStream (BENCH_PROFILE, BUILD, ARGS='--language java')
 	scripts/install-tools bench
 	scripts/compare $(ARGS)
 

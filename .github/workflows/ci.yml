@@ -46,6 +46,10 @@ jobs:
         with:
           micromamba-version: 2.9.0-0
           init-shell: none
+      - uses: actions/setup-go@v6.0.0
+        with:
+          go-version: "1.27"
+          cache: false
       - name: Trust the checkout, which belongs to another user
         run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: rustup component add clippy rustfmt
@@ -53,7 +57,7 @@ jobs:
         with:
           key: ${{ matrix.step }}
           save-if: ${{ github.ref == 'refs/heads/main' }}
-      - name: Cache the packages from conda-forge, PyPI, npm and Maven Central
+      - name: Cache the packages from conda-forge, PyPI, npm, Maven Central and the Go proxy
         uses: actions/cache@v5.0.5
         with:
           # Maven ignores HOME, which GitHub changes in a container.
@@ -61,11 +65,13 @@ jobs:
             ~/.cache/rsc-test-servers
             ~/.cache/pip
             ~/.npm
+            ~/go/pkg/mod
+            ~/.cache/go-build
             /root/.m2/repository
           # The scripts pin the versions of the packages from conda-forge.
           key: >-
             packages-${{ matrix.step }}-${{ hashFiles('scripts/*', 'python/requirements-dev.txt',
-            '**/package-lock.json', '**/pom.xml') }}
+            '**/package-lock.json', '**/pom.xml', '**/go.sum') }}
           restore-keys: packages-${{ matrix.step }}-
       - run: make verify-step STEP=${{ matrix.step }}
 

@@ -54,6 +54,10 @@ jobs:
         with:
           micromamba-version: 2.9.0-0
           init-shell: none
+      - uses: actions/setup-go@v6.0.0
+        with:
+          go-version: "1.27"
+          cache: false
       - run: scripts/install-tools all
       - run: make ${{ matrix.target }}
 

@@ -36,6 +36,10 @@ jobs:
         with:
           distribution: temurin
           java-version: "25"
+      - uses: actions/setup-go@v6.0.0
+        with:
+          go-version: "1.27"
+          cache: false
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
       - if: runner.os == 'Linux'
         run: sudo env "PATH=$PATH" scripts/install-tools example-java
