@@ -98,6 +98,17 @@ def java(class_name: str, returning: str = "Builder") -> Options:
     )
 
 
+def go_options(kind: str) -> Options:
+    """Returns the functions that return an option of this kind, such as `ConsumerOption`."""
+    pattern = rf"((?:^//.*\n)+)func (With\w+)\(.*?\) {kind} {{"
+    return {name: text for text, name in re.findall(pattern, read("go/options.go"), re.MULTILINE)}
+
+
+def go_fields(struct: str) -> Options:
+    body = find("go/settings.go", rf"^type {struct} struct {{(.*?)^}}")
+    return {name: text for text, name in re.findall(r"((?:^\t//.*\n)+)\t(\w+) ", body, re.MULTILINE)}
+
+
 def property_name(prefix: str, camel_case: str) -> str:
     return prefix + re.sub("[A-Z]", r"-\g<0>", camel_case).lower()
 
@@ -148,6 +159,8 @@ def options() -> dict[str, dict[str, Options]]:
     shared = ("coordinator", "credentials", "coordinator_ca_file", "redis")
     node_shared = node("settings", "ConnectionOptions")
     node_timeout = {"commandTimeout": node_shared.pop("commandTimeout")}
+    go_shared = go_options("Option")
+    go_timeout = {"WithCommandTimeout": go_shared.pop("WithCommandTimeout")}
     client_flags = without(flags("Client options"), "--status-listen")
     redis_flags = [flag for flag in client_flags if flag.startswith(("--redis-", "--sentinel-"))]
     produce_flags = flags("rsc produce")
@@ -160,6 +173,7 @@ def options() -> dict[str, dict[str, Options]]:
             | node("consumer", "BatchOptions"),
             "Java": without(java("RscConsumer"), "builder"),
             "Spring Boot": spring("ConsumerProperties", "ConsumerProperties", "rsc.consumer."),
+            "Go": go_options("ConsumerOption") | go_timeout,
             "Rust": without(rust_clients["Consumer"], *shared),
             "Command": without(flags("Consumer options"), "--log", "--log-filter", "--log-format")
             | {"--concurrency": flags("rsc sidecar")["--concurrency"]},
@@ -169,6 +183,7 @@ def options() -> dict[str, dict[str, Options]]:
             "Node": node("settings", "ProducerOptions") | node_timeout,
             "Java": without(java("RscProducer"), "builder"),
             "Spring Boot": spring("RscProperties", "Producer", "rsc.producer."),
+            "Go": go_options("ProducerOption") | go_timeout,
             "Rust": without(rust_clients["Producer"], *shared),
             "Command": {
                 flag: produce_flags[flag]
@@ -179,6 +194,7 @@ def options() -> dict[str, dict[str, Options]]:
             "Python": without(python_clients["Group"], *shared),
             "Node": node("settings", "GroupOptions"),
             "Java": without(java("RscGroup"), "builder"),
+            "Go": go_options("GroupOption"),
             "Rust": without(rust_clients["Group"], *shared),
         },
         "All clients": {
@@ -187,6 +203,7 @@ def options() -> dict[str, dict[str, Options]]:
             "Java": java("ClientBuilder", returning="B"),
             "Spring Boot": spring("CoordinatorProperties", "CoordinatorProperties", "rsc.")
             | without(spring("RscProperties", "RscProperties", "rsc."), "rsc.producer"),
+            "Go": go_shared,
             "Rust": common(rust_clients.values()),
             "Command": without(client_flags, *redis_flags),
         },
@@ -195,6 +212,7 @@ def options() -> dict[str, dict[str, Options]]:
             "Node": node("settings", "RedisSettings"),
             "Java": java("RedisSettings", returning="RedisSettings"),
             "Spring Boot": spring("RedisProperties", "RedisProperties", "rsc.redis."),
+            "Go": go_fields("RedisSettings"),
             # Only the client itself sets `scripts` and `names`.
             "Rust": without(
                 rust_fields(REDIS_SETTINGS, "ConnectionSettings"), "tls", "scripts", "names"
@@ -237,6 +255,7 @@ def defaults_in_code() -> dict[str, list[tuple[str, str]]]:
             ("will", find(CONSUMER_BUILDER, r"wants_will: (true|false)")),
             ("max_messages", constant(python_consumer, "DEFAULT_MAX_MESSAGES")),
             ("max_messages", constant("node/src/consumer.ts", "DEFAULT_MAX_MESSAGES")),
+            ("max_messages", constant("go/settings.go", "defaultMaxMessages")),
             ("max_messages", find(properties, r'"(\d+)"\) int maxMessages')),
             ("per_key", find("node/src/consumer.ts", r"perKey = (\w+)")),
             ("handle_signals", find("node/src/consumer.ts", r"handleSignals = (\w+)")),

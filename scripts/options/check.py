@@ -90,7 +90,7 @@ def check_stated_default(option: Option, name: str, documentation: str) -> Itera
     """A default is stated after "default:", or alone in parentheses, as in "(5 min)"."""
     expected = documented_value(option.default)
     # A comment's markers can be in the middle of a sentence.
-    text = " ".join(re.sub(r"///|\*", " ", documentation).split())
+    text = " ".join(re.sub(r"///?|\*", " ", documentation).split())
     stated = re.search(rf"(?i:default: ){QUANTITY}", text) or re.search(rf"\({QUANTITY}[),]", text)
     if stated and not isinstance(expected, str) and amount(stated) != expected:
         yield f"the default of {name} is {option.default}, but its documentation has {stated[0]!r}"

@@ -5,7 +5,7 @@
 
 const STORAGE_KEY = "rsc-language";
 const LABEL = /^(?:In (Python|Node|Java|Rust)|With the (sidecar)):$/;
-const HEADING = /^(Python|Node|Java|Rust)$/;
+const HEADING = /^(Python|Node|Java|Go|Rust)$/;
 
 /** Returns the language and the elements of the example that starts at `start`, if one does. */
 function exampleAt(start) {
