@@ -16,6 +16,8 @@ pub enum NameStyle {
     Node,
     /// Options of the Java library: `redis.caFile`.
     Java,
+    /// Options of the Go library: `RedisSettings.CAFile`.
+    Go,
 }
 
 impl NameStyle {
@@ -27,6 +29,7 @@ impl NameStyle {
             Self::ConfigKeys => method.replace('_', "-"),
             Self::Flags => format!("--{}", method.replace('_', "-")),
             Self::Node | Self::Java => camel_case(method),
+            Self::Go => format!("With{}", go_case(method)),
         }
     }
 
@@ -36,7 +39,7 @@ impl NameStyle {
         match self {
             Self::Node => format!("NODE_EXTRA_CA_CERTS or {ca_file}"),
             Self::Java => format!("javax.net.ssl.trustStore or {ca_file}"),
-            Self::ConfigKeys | Self::Flags | Self::Rust | Self::Python => ca_file.to_owned(),
+            Self::ConfigKeys | Self::Flags | Self::Rust | Self::Python | Self::Go => ca_file.to_owned(),
         }
     }
 
@@ -64,6 +67,15 @@ fn camel_case(snake_case: &str) -> String {
         name.extend(letters);
     }
     name
+}
+
+/// Capitalizes each word, and the whole of an initialism.
+fn go_case(snake_case: &str) -> String {
+    let capitalize = |word: &str| match word {
+        "ca" | "id" | "tls" => word.to_ascii_uppercase(),
+        _ => camel_case(&format!("_{word}")),
+    };
+    snake_case.split('_').map(capitalize).collect()
 }
 
 /// A setting that an error refers to.
@@ -245,8 +257,9 @@ impl SettingNames {
             (NameStyle::Flags, _) => flag.to_owned(),
             (NameStyle::Rust, _) => field.to_owned(),
             // The option is either a URL, or an object that starts with the URLs.
-            (_, Setting::Urls) => "redis".to_owned(),
+            (_, Setting::Urls) => self.style.option("redis"),
             (NameStyle::Python, _) => argument.to_owned(),
+            (NameStyle::Go, _) => format!("RedisSettings.{}", go_case(argument)),
             (NameStyle::Node | NameStyle::Java, _) => format!("redis.{}", camel_case(argument)),
         }
     }
