@@ -123,7 +123,8 @@ pub(super) async fn run(id: u64, builder: ConsumerBuilder, batches: Option<Batch
     };
     let (Ok(()), Some(consumer)) = (&started, control.consumer.get()) else {
         flush_log().await;
-        reply(started.map(|()| Value::Null).map_err(Into::into));
+        let style = control.parent.style();
+        reply(started.map(|()| Value::Null).map_err(|error| Failure::of_start(&error, style)));
         control.has_start_ended.send_replace(true);
         return;
     };

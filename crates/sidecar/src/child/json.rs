@@ -137,12 +137,10 @@ impl Failure {
     pub(super) fn new(class: &'static str, message: impl ToString) -> Self {
         Failure { class, message: message.to_string(), is_retryable: false }
     }
-}
 
-impl From<StartError> for Failure {
-    fn from(error: StartError) -> Self {
-        // Java spells its options as Node does.
-        Failure::new(error.class(), error.describe(NameStyle::Node))
+    /// Names the options in `error` as the parent spells them.
+    pub(super) fn of_start(error: &StartError, style: NameStyle) -> Self {
+        Failure::new(error.class(), error.describe(style))
     }
 }
 

@@ -23,6 +23,7 @@ use anyhow::Context;
 use futures_util::FutureExt;
 use listenfd::ListenFd;
 use parking_lot::Mutex;
+use rsc_client::NameStyle;
 use rsc_client::group::Group;
 use rsc_client::metrics::Exporter;
 use rsc_client::producer::{Message, Producer, ProducerFactory, PublishError};
@@ -250,11 +251,11 @@ impl Clients {
         }
     }
 
-    async fn wait_until_ready(self, id: u64) -> Result<Value, Failure> {
+    async fn wait_until_ready(self, id: u64, style: NameStyle) -> Result<Value, Failure> {
         match self.get(id) {
             Some(Client::Consumer(control)) => control.start_ended().await,
             Some(Client::Producer(producer)) => {
-                producer.wait_until_ready().await?;
+                producer.wait_until_ready().await.map_err(|error| Failure::of_start(&error, style))?;
             }
             Some(Client::Group(_)) | None => {}
         }
@@ -301,7 +302,7 @@ impl Child {
                 self.parent.reply(id, Ok(json!(self.clients.not_ready_reason(client))))
             }
             Request::Ready { id, client } => {
-                self.reply_later(id, self.clients.clone().wait_until_ready(client))
+                self.reply_later(id, self.clients.clone().wait_until_ready(client, self.parent.style()))
             }
             Request::Inspect(inspection) => self.reply_later(inspection.id, inspection.run()),
             Request::Pong { at } => self.note_pong(at),
@@ -343,16 +344,21 @@ impl Child {
     fn produce(&mut self, id: u64, settings: &Settings) {
         let clients = self.clients.clone();
         let builder = settings.producer(&self.parent);
+        let style = self.parent.style();
         self.reply_later(id, async move {
-            clients.insert(id, Client::Producer(builder?.start().await?));
+            let producer = builder?.start().await.map_err(|error| Failure::of_start(&error, style))?;
+            clients.insert(id, Client::Producer(producer));
             Ok(Value::Null)
         });
     }
 
     fn probe(&mut self, id: u64, settings: &Settings) {
         let builder = settings.producer(&self.parent);
+        let style = self.parent.style();
         self.reply_later(id, async move {
-            match ProducerFactory::new(builder?)?.unreachable_reason().await? {
+            let describe = |error| Failure::of_start(&error, style);
+            let factory = ProducerFactory::new(builder?).map_err(describe)?;
+            match factory.unreachable_reason().await.map_err(describe)? {
                 Some(reason) => Err(Failure::new("StartError", reason)),
                 None => Ok(Value::Null),
             }
@@ -367,7 +373,8 @@ impl Child {
     }
 
     fn open_group(&self, id: u64, group: String, settings: &Settings) -> Result<Value, Failure> {
-        let group = settings.group(&self.parent)?.group(group).build()?;
+        let builder = settings.group(&self.parent)?.group(group);
+        let group = builder.build().map_err(|error| Failure::of_start(&error, self.parent.style()))?;
         self.clients.insert(id, Client::Group(Box::new(group)));
         Ok(Value::Null)
     }

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use rsc_client::NameStyle;
 use rsc_client::consumer::{BoxError, Declined, Interrupted, Message};
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::sync::{Notify, oneshot};
@@ -83,6 +84,15 @@ impl Parent {
         tokio::spawn(Arc::clone(&outbox).write_to(output));
         let calls = Mutex::new(Some(HashMap::new()));
         Parent { name, outbox, calls, next_call: AtomicU64::new(0), pings: Mutex::default() }
+    }
+
+    /// Returns how the parent's library spells its options.
+    pub(super) fn style(&self) -> NameStyle {
+        match self.name.as_str() {
+            "Java" => NameStyle::Java,
+            "Go" => NameStyle::Go,
+            _ => NameStyle::Node,
+        }
     }
 
     pub(super) fn is_frozen(&self) -> bool {

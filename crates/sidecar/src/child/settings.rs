@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use rsc_client::NameStyle;
 use rsc_client::connection::{Caller, CallerKind, Variables};
 use rsc_client::consumer::ConsumerBuilder;
 use rsc_client::group::GroupBuilder;
@@ -50,7 +49,8 @@ impl Settings {
     ) -> Result<ConsumerSettings, Failure> {
         let (options, caller) = self.parse(parent)?;
         let may_outlive_parent = options.will == Some(false);
-        let builder = options.consumer(caller)?.stream(&self.stream);
+        let builder = options.consumer(caller).map_err(|error| Failure::of_start(&error, parent.style()))?;
+        let builder = builder.stream(&self.stream);
         // A will is safe only if it is shared, because the parent's handlers can outlive this process.
         let builder = match wills {
             Some(wills) => builder.share_will(move |socket| Ok(Box::new(wills.share(socket.into())?))),
@@ -79,7 +79,7 @@ impl Settings {
         let variables = self.variables.iter().map(|(name, value)| (name.clone(), value.into()));
         let caller = Caller {
             kind: CallerKind::Library,
-            style: if parent.name == "Java" { NameStyle::Java } else { NameStyle::Node },
+            style: parent.style(),
             variables: Variables::Given(variables.collect()),
             client_name: Some(format!("rsc-{}", parent.name.to_lowercase())),
         };
