@@ -106,7 +106,9 @@ def go_options(kind: str) -> Options:
 
 def go_fields(struct: str) -> Options:
     body = find("go/settings.go", rf"^type {struct} struct {{(.*?)^}}")
-    return {name: text for text, name in re.findall(r"((?:^\t//.*\n)+)\t(\w+) ", body, re.MULTILINE)}
+    return {
+        name: text for text, name in re.findall(r"((?:^\t//.*\n)+)\t(\w+) ", body, re.MULTILINE)
+    }
 
 
 def property_name(prefix: str, camel_case: str) -> str:

@@ -22,7 +22,9 @@ def blocks(page: str, language: str) -> list[str]:
 
 
 def run(module: Path, script: str) -> None:
-    subprocess.run(["sh", "-ec", script], cwd=module, check=True, env=os.environ | {"SOURCE": str(ROOT)})
+    subprocess.run(
+        ["sh", "-ec", script], cwd=module, check=True, env=os.environ | {"SOURCE": str(ROOT)}
+    )
 
 
 @pytest.fixture

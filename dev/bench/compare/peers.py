@@ -1,4 +1,4 @@
-"""Compares rsc with other libraries in Java, Node and Python. Run it with `make compare`."""
+"""Compares rsc with other libraries in Java, Go, Node and Python. Run it with `make compare`."""
 
 import argparse
 import contextlib
@@ -14,6 +14,7 @@ from pathlib import Path
 
 import chart
 import classpaths
+import jetstream
 from broker import start_broker
 from scenarios import SCENARIOS, Figure, Sample, by_figure
 from trial import (
@@ -21,7 +22,9 @@ from trial import (
     HERE,
     Contender,
     as_baseline,
+    go_command,
     java_command,
+    rsc_in_go,
     rsc_in_java,
     rsc_in_node,
     rsc_in_python,
@@ -32,12 +35,15 @@ PYTHON_PACKAGES = {"faststream": "0.7.9", "redis": "8.2.1", "hiredis": "3.5.0"}
 # The columns of each table, and the name of its chart.
 TABLES = {
     "comparison-java.svg": ["rsc, Java", "Parallel Consumer", "Spring Kafka"],
+    "comparison-go.svg": ["rsc, Go", "NATS JetStream"],
     "comparison.svg": ["rsc, Node", "groupmq", "rsc, Python", "FastStream"],
 }
 # It would take groupmq and FastStream many minutes.
 ONLY_IN_JAVA = "long-drain"
 # As shares of Parallel Consumer's rate.
 JAVA_TARGETS = {SCENARIOS["drain"].title: 2.0, SCENARIOS["long-drain"].title: 1.5}
+# As shares of NATS's rate.
+GO_TARGETS = {SCENARIOS["drain"].title: 2.0}
 
 
 @dataclass(frozen=True)
@@ -75,6 +81,15 @@ def java_lineup(build: Path, work: Path) -> Iterator[Lineup]:
 
 
 @contextlib.contextmanager
+def go_lineup(build: Path, work: Path) -> Iterator[Lineup]:
+    server = jetstream.install_server(work)
+    nats = Contender("NATS JetStream", go_command("nats", work), build, nats_server=server)
+    go_version = subprocess.check_output(["go", "env", "GOVERSION"], text=True).strip()
+    versions = {"Go": go_version.removeprefix("go"), "NATS": jetstream.VERSION}
+    yield Lineup([rsc_in_go(build, work), nats], versions)
+
+
+@contextlib.contextmanager
 def node_lineup(build: Path, work: Path) -> Iterator[Lineup]:
     packages = [f"{name}@{version}" for name, version in NODE_PACKAGES.items()]
     options = ["--no-audit", "--no-fund", "--ignore-scripts", "--loglevel=error", "--save-exact"]
@@ -95,7 +110,7 @@ def python_lineup(build: Path, _work: Path) -> Iterator[Lineup]:
     yield Lineup([rsc_in_python(build), faststream], versions)
 
 
-LANGUAGES = {"java": java_lineup, "node": node_lineup, "python": python_lineup}
+LANGUAGES = {"java": java_lineup, "go": go_lineup, "node": node_lineup, "python": python_lineup}
 
 
 class Record:
@@ -156,6 +171,7 @@ def write_report(record: Record, work: Path) -> None:
             (work / chart_name).write_text(chart.draw(results))
     parts.append(ratio_table(record.samples, "rsc, Java", "Parallel Consumer", JAVA_TARGETS))
     parts.append(ratio_table(record.samples, "rsc, Java", f"rsc, Java{BASELINE_SUFFIX}", {}))
+    parts.append(ratio_table(record.samples, "rsc, Go", "NATS JetStream", GO_TARGETS))
     versions = ", ".join(f"{name} {version}" for name, version in record.versions.items())
     report = "\n".join([*filter(None, parts), f"Versions: {versions}\n"])
     (work / "comparison.md").write_text(report)

@@ -1,4 +1,4 @@
-"""Runs the processes of one application, with a Redis or a Kafka topic of their own.
+"""Runs the processes of one application, with a Redis, a NATS or a Kafka topic of their own.
 
 A publisher reads lines from its standard input. Each is a JSON list of `[key, order]`. An order
 tells the handler to take `seconds`, and whether it then `fails`. One with `sentAt` is a *probe*: a
@@ -26,6 +26,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+import jetstream
 import processes
 from broker import Broker
 from classpaths import JAVA, NO_LOG, compile_program
@@ -56,6 +57,8 @@ class Contender:
     tenant_separator: str = ""
     # `None` for a contender on Redis.
     broker: Broker | None = None
+    # The server's program, for a contender on NATS.
+    nats_server: Path | None = None
 
 
 def is_ours(contender_name: str) -> bool:
@@ -69,6 +72,17 @@ def java_command(main_class: str, libraries: list[Path], work: Path) -> Command:
 def rsc_in_java(build: Path, work: Path) -> Contender:
     libraries = [build / "java/classes", build / "java/dependency/*"]
     return Contender("rsc, Java", java_command("OnRsc", libraries, work), build)
+
+
+def go_command(system: str, work: Path) -> Command:
+    """The library is that of the working tree, whichever build has the `rsc` program."""
+    program = work / "go-application"
+    subprocess.run(["go", "build", "-o", program, "."], cwd=HERE / "go", check=True)
+    return (program, system)
+
+
+def rsc_in_go(build: Path, work: Path) -> Contender:
+    return Contender("rsc, Go", go_command("rsc", work), build)
 
 
 def rsc_in_node(build: Path) -> Contender:
@@ -196,6 +210,10 @@ def start_servers(contender: Contender) -> Iterator[Servers]:
         yield Servers({"KAFKA_BROKER": broker.address, "KAFKA_TOPIC": topic}, {broker.pid})
         # Its partitions would slow the broker in later trials, each of which gets a new Redis.
         broker.delete_topic(topic)
+        return
+    if contender.nats_server:
+        with jetstream.start_server(contender.nats_server) as (url, pid):
+            yield Servers({"NATS_URL": url}, {pid})
         return
     # The helper needs the program of its own build, whichever build is measured.
     own_build = Path(inspect.getfile(Deployment)).parents[2]
