@@ -38,14 +38,17 @@ func TestCancelledHandlerHasACauseAndKeepsItsKey(t *testing.T) {
 		}, rsc.ErrSkipped},
 		"lost shard": {rsc.WithMemberID("first"), func(w world) {
 			audit := strings.NewReader(`{"requestedBy": "test", "reason": "test"}`)
-			request, err := http.NewRequest("DELETE", w.coordinator+"/coord/v1/streams/orders/groups/g/members/first", audit)
+			member := w.coordinator + "/coord/v1/streams/orders/groups/g/members/first"
+			request, err := http.NewRequest(http.MethodDelete, member, audit)
 			must(w.T, err)
 			request.Header.Set("Content-Type", "application/json")
 			response, err := http.DefaultClient.Do(request)
 			must(w.T, err)
 			response.Body.Close()
 		}, rsc.ErrShardLost},
-		"end of the drain": {rsc.WithDrainTimeout(100 * time.Millisecond), func(w world) { w.stop() }, rsc.ErrShardLost},
+		"end of the drain": {rsc.WithDrainTimeout(100 * time.Millisecond), func(w world) {
+			w.stop()
+		}, rsc.ErrShardLost},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -90,7 +93,8 @@ func TestCancelledConsumerStartsNoCallAndLetsHandlersPublish(t *testing.T) {
 	ctx, stop := context.WithCancel(context.WithValue(t.Context(), tenantKey{}, "acme"))
 	defer stop()
 	calls, gate, published := make(chan int, 10), make(chan struct{}), make(chan error, 10)
-	result := consume(ctx, t, orders.Consumer(rsc.WithDrainTimeout(patience)), func(ctx context.Context, m *number) error {
+	consumer := orders.Consumer(rsc.WithDrainTimeout(patience))
+	result := consume(ctx, t, consumer, func(ctx context.Context, m *number) error {
 		calls <- m.Data
 		<-gate
 		_, err := invoices.Publish(ctx, m.Key, ctx.Value(tenantKey{}).(string))
@@ -150,7 +154,8 @@ func TestPayloadThatDoesNotDecodeIsAFailedAttempt(t *testing.T) {
 	for _, data := range []string{`{"owed_cents": 1200}`, `{"owedCents": 47.11}`, `{"owedCents"`} {
 		orders.Publish("a", []byte(data))
 	}
-	_, err := orders.Producer[[]byte]().PublishMessage(t.Context(), rsc.Outgoing[[]byte]{Key: "a", Fields: map[string]string{"x": ""}})
+	withoutData := rsc.Outgoing[[]byte]{Key: "a", Fields: map[string]string{"x": ""}}
+	_, err := orders.Producer[[]byte]().PublishMessage(t.Context(), withoutData)
 	must(t, err)
 	var handled []order
 
@@ -197,6 +202,7 @@ func TestInvalidOptionFailsOnlyItsClient(t *testing.T) {
 	handle := func(context.Context, []*number) error { return errors.New("it must not run") }
 	healthy := orders.Consumer()
 	result := consume(t.Context(), t, healthy, func(context.Context, *number) error { return nil })
+	plainWithCA := rsc.RedisSettings{URLs: []string{servers.RedisURL}, CAFile: "ca.pem"}
 
 	for text, options := range map[string][]rsc.ConsumerOption{
 		"WithConcurrency":      {rsc.WithConcurrency(0)},
@@ -204,12 +210,13 @@ func TestInvalidOptionFailsOnlyItsClient(t *testing.T) {
 		"WithMemberID":         {rsc.WithMemberID("")},
 		"WithMaxMessages":      {rsc.WithMaxMessages(0)},
 		"WithPerKey":           {rsc.WithPerKey(), rsc.WithOrder(rsc.ByShard)},
-		"RedisSettings.CAFile": {rsc.WithRedisSettings(rsc.RedisSettings{URLs: []string{servers.RedisURL}, CAFile: "ca.pem"})},
+		"RedisSettings.CAFile": {rsc.WithRedisSettings(plainWithCA)},
 		"readAhead":            {rsc.WithReadAhead(-1)},
 		"retryDelay":           {rsc.WithRetryDelay(-time.Second)},
 		"keyField":             {rsc.WithKeyField("\xff")},
 	} {
-		err := rsc.ConsumeBatches(t.Context(), "orders", "g", handle, append([]rsc.ConsumerOption{servers.Option()}, options...)...)
+		options = append([]rsc.ConsumerOption{servers.Option()}, options...)
+		err := rsc.ConsumeBatches(t.Context(), "orders", "g", handle, options...)
 		wantError(t, err, rsc.ErrConfig, text)
 	}
 	_, err := orders.GroupClient().DeadLetters(t.Context(), "a", -1)

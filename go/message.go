@@ -68,11 +68,3 @@ func (e *Envelope) decodeInto(payload any) error {
 	}
 	return fmt.Errorf("%w of message %s: %w", ErrDecode, e.ID, err)
 }
-
-// encodePayload returns the value of the field "data", or nil to leave that field out.
-func encodePayload[T any](payload *T) ([]byte, error) {
-	if bytes, ok := any(payload).(*[]byte); ok {
-		return *bytes, nil
-	}
-	return json.Marshal(payload)
-}

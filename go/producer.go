@@ -12,7 +12,8 @@ import (
 const (
 	// messageOverhead is the child process's memory for a message, in addition to its content.
 	messageOverhead = 2048
-	maxCallBytes    = 1 << 30
+	// fieldOverhead is that of a field's lengths in a frame.
+	fieldOverhead = 8
 )
 
 // Producer publishes each message to the shard for its key. Share one between all goroutines: their
@@ -160,7 +161,7 @@ func encodeMessages[T any](messages []Outgoing[T]) (call child.Publish, bytes in
 	call.Messages = make([]child.Outgoing, len(messages))
 	for i := range messages {
 		message := &messages[i]
-		data, err := encodePayload(&message.Data)
+		data, err := child.EncodePayload(&message.Data)
 		if err != nil {
 			return call, 0, fmt.Errorf("%w: failed to encode a payload: %w", ErrInvalidMessage, err)
 		}
@@ -172,9 +173,9 @@ func encodeMessages[T any](messages []Outgoing[T]) (call child.Publish, bytes in
 			if name == dataField && data != nil {
 				return call, 0, fmt.Errorf("%w: the field %q is that of the payload", ErrInvalidMessage, name)
 			}
-			bytes += int64(len(name) + len(value))
+			bytes += int64(fieldOverhead + len(name) + len(value))
 		}
-		if bytes > maxCallBytes {
+		if bytes > child.MaxFrameBytes {
 			return call, 0, fmt.Errorf("%w: one call takes 1 GiB or 500,000 messages at most", ErrInvalidMessage)
 		}
 		call.Messages[i] = child.Outgoing{Key: message.Key, Data: data, Fields: message.Fields}

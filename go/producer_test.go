@@ -133,7 +133,8 @@ func TestFailedBatchHasTheResultOfEachMessage(t *testing.T) {
 
 	wantError(t, err, rsc.ErrInvalidMessage, "1 of 3")
 	failure := publishError(t, err)
-	if !failure.MayBePublished || failure.Retryable || failure.Messages[0] != nil || failure.Messages[1].MayBePublished {
+	if !failure.MayBePublished || failure.Retryable ||
+		failure.Messages[0] != nil || failure.Messages[1].MayBePublished {
 		t.Errorf("got %+v", *failure)
 	}
 	if published[1].ID != "" || published[2].StreamKey != "orders:0" {

@@ -49,7 +49,8 @@ func (o orders) place(w http.ResponseWriter, r *http.Request) {
 
 func insertOrder(ctx context.Context, tx pgx.Tx, order OrderPlaced) error {
 	// The event's key is the customer, so this is the row to lock, and not the new order.
-	if _, err := tx.Exec(ctx, "INSERT INTO customers (id) VALUES ($1) ON CONFLICT DO NOTHING", order.CustomerID); err != nil {
+	const create = "INSERT INTO customers (id) VALUES ($1) ON CONFLICT DO NOTHING"
+	if _, err := tx.Exec(ctx, create, order.CustomerID); err != nil {
 		return err
 	}
 	if _, err := tx.Exec(ctx, "SELECT FROM customers WHERE id = $1 FOR UPDATE", order.CustomerID); err != nil {

@@ -1,13 +1,13 @@
 package rsctest
 
 import (
-	"encoding/json/v2"
 	"fmt"
 	"sync/atomic"
 	"testing"
 	"time"
 
 	"rsc.invalid/rsc"
+	"rsc.invalid/rsc/internal/child"
 )
 
 // lastSequence makes each ID new, because an idempotent handler would skip a second message with it.
@@ -17,12 +17,8 @@ var lastSequence atomic.Uint64
 // no servers.
 func NewMessage[T any](t testing.TB, key string, data T) *rsc.Message[T] {
 	t.Helper()
-	encoded, isBytes := any(data).([]byte)
-	if !isBytes {
-		var err error
-		encoded, err = json.Marshal(&data)
-		check(t, err)
-	}
+	encoded, err := child.EncodePayload(&data)
+	check(t, err)
 	now := time.Now().Truncate(time.Millisecond)
 	entryID := fmt.Sprintf("%d-%d", now.UnixMilli(), lastSequence.Add(1))
 	envelope := rsc.Envelope{

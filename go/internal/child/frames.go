@@ -23,6 +23,9 @@ const (
 )
 
 const (
+	// MaxFrameBytes is the longest body that the child accepts. It exits at a longer one.
+	MaxFrameBytes = 1 << 30
+
 	headerBytes = 5
 	// absent is the length of an optional value that is not there.
 	absent = math.MaxUint32
@@ -55,6 +58,14 @@ type Outgoing struct {
 	Key    string
 	Data   []byte
 	Fields map[string]string
+}
+
+// EncodePayload returns the value of the field "data", or nil to leave that field out.
+func EncodePayload[T any](payload *T) ([]byte, error) {
+	if bytes, ok := any(payload).(*[]byte); ok {
+		return *bytes, nil
+	}
+	return json.Marshal(payload)
 }
 
 // Published has the fields of rsc.Published, which documents them.

@@ -4,6 +4,7 @@ import (
 	"context"
 	"encoding/json/jsontext"
 	"encoding/json/v2"
+	"errors"
 	"fmt"
 )
 
@@ -27,6 +28,9 @@ func (p *Process) Request(id uint64, kind string, body Object, done func(Reply))
 	body["id"] = id
 	// Only a text of the application can fail here, by not being UTF-8.
 	request, err := json.Marshal(Object{kind: body})
+	if len(request) > MaxFrameBytes {
+		err = errors.New("the request exceeds 1 GiB")
+	}
 	if err != nil {
 		done(Reply{Err: fmt.Errorf("%w: %w", ErrConfig, err)})
 		return

@@ -117,7 +117,8 @@ func (c *command) publish(ctx context.Context) (any, error) {
 		for name, value := range message.Fields {
 			fields[name] = string(value)
 		}
-		messages = append(messages, rsc.Outgoing[jsontext.Value]{Key: string(message.Key), Data: message.Data, Fields: fields})
+		outgoing := rsc.Outgoing[jsontext.Value]{Key: string(message.Key), Data: message.Data, Fields: fields}
+		messages = append(messages, outgoing)
 	}
 	if len(messages) > 1 {
 		_, err := producer.PublishBatch(ctx, messages)

@@ -24,7 +24,8 @@ func decode[T any](encoded jsontext.Value) (value T) {
 		*urls = []string{decode[string](text)}
 		return nil
 	})
-	if err := json.Unmarshal(encoded, &value, json.WithUnmarshalers(json.JoinUnmarshalers(durations, oneURL))); err != nil {
+	conversions := json.WithUnmarshalers(json.JoinUnmarshalers(durations, oneURL))
+	if err := json.Unmarshal(encoded, &value, conversions); err != nil {
 		log.Fatal(err)
 	}
 	return value

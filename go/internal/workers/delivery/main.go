@@ -78,10 +78,14 @@ func (w *worker) parseFlags(arguments []string) (options []rsc.ConsumerOption) {
 	flags.Func("handoff-wait", "", adding(&options, time.ParseDuration, rsc.WithHandoffWait))
 	_ = flags.Parse(arguments) // It exits on an error.
 	credentials := rsc.WithCredentials(rsc.Login(*user, os.Getenv("RSC_PASSWORD")))
-	return append(options, rsc.WithMemberID(w.memberID), rsc.WithCoordinator(coordinators...), rsc.WithRedis(*redis), credentials)
+	servers := rsc.JoinOptions(rsc.WithCoordinator(coordinators...), rsc.WithRedis(*redis), credentials)
+	return append(options, rsc.WithMemberID(w.memberID), servers)
 }
 
-func adding[T any](options *[]rsc.ConsumerOption, parse func(string) (T, error), with func(T) rsc.ConsumerOption) func(string) error {
+// adding returns the function of a flag that becomes an option.
+func adding[T any](
+	options *[]rsc.ConsumerOption, parse func(string) (T, error), with func(T) rsc.ConsumerOption,
+) func(string) error {
 	return func(text string) error {
 		value, err := parse(text)
 		*options = append(*options, with(value))
