@@ -8,6 +8,7 @@ import (
 	"os"
 	"os/exec"
 	"runtime"
+	"sync"
 	"syscall"
 	"testing"
 	"time"
@@ -82,6 +83,8 @@ func TestChildThatDiesEndsItsConsumerAfterTheHandlers(t *testing.T) {
 	producer := orders.Producer[int](child.option())
 	must(t, producer.Start(t.Context()))
 	calls, causes, gate := make(chan string, 10), make(chan error, 1), make(chan struct{})
+	openGate := sync.OnceFunc(func() { close(gate) })
+	defer openGate()
 	result := consume(t.Context(), t, orders.Consumer(child.option()), func(ctx context.Context, m *number) error {
 		calls <- m.Key
 		<-ctx.Done()
@@ -113,7 +116,7 @@ func TestChildThatDiesEndsItsConsumerAfterTheHandlers(t *testing.T) {
 	if len(result) > 0 {
 		t.Fatal("the consumer has returned before its handler")
 	}
-	close(gate)
+	openGate()
 	wantError(t, receive(t, result), rsc.ErrChildProcess, "signal: killed")
 	orders.WaitUntilConsumed()
 }
