@@ -27,13 +27,18 @@ def run(module: Path, script: str) -> None:
     )
 
 
+def install_library(module: Path) -> None:
+    [commands] = [block for block in blocks("install.md", "sh") if "go mod" in block]
+    run(module, commands)
+
+
 @pytest.fixture
 def module(tmp_path: Path) -> Path:
     program, test = blocks("guides/go.md", "go")
     (tmp_path / "main.go").write_text(program)
     (tmp_path / "main_test.go").write_text(test)
-    [install, _optional] = [block for block in blocks("install.md", "sh") if "go mod" in block]
-    run(tmp_path, f"go mod init shop\n{install}")
+    run(tmp_path, "go mod init shop")
+    install_library(tmp_path)
     return tmp_path
 
 
@@ -44,8 +49,8 @@ def test_guide_passes_its_own_test_without_dependencies(module: Path) -> None:
 
 def test_example_builds_with_a_copy_of_the_library(tmp_path: Path) -> None:
     module = shutil.copytree(ROOT / "examples/go", tmp_path / "billing")
-    install = [block for block in blocks("install.md", "sh") if "go mod" in block]
-    run(module, "".join(install) + "go vet .")
+    install_library(module)
+    run(module, "go vet .")
 
 
 @pytest.mark.parametrize("tag", ['`json:"cents"`', ""], ids=["tagged", "untagged"])
