@@ -387,7 +387,7 @@ impl Reader {
 
     fn reserve_and_load(&mut self, context: &mut Context<'_>, load: Load, plan: &ReadPlan) {
         let demand = if matches!(load, Load::New) { plan.demand } else { 0 };
-        let max_count = context.consumer.budget.max_read_size().max(demand);
+        let max_count = plain_read_size(context).max(demand);
         let count = plan.messages.min(self.batch_size).min(max_count);
         // Shards that are idle or unreachable must not tie up the budget of the others.
         let max_bytes = if std::mem::take(&mut self.expects_messages) { usize::MAX } else { plan.share };
@@ -416,9 +416,9 @@ impl Reader {
             }
             Load::New => {
                 let confirmed_count = context.session.fence.confirmed_count;
-                let plain_size = context.consumer.budget.max_read_size();
+                let plain_size = plain_read_size(context);
                 let limit = (count > plain_size)
-                    .then_some(SizeLimit { bytes, step: plain_size / STEPS_PER_PLAIN_READ });
+                    .then_some(SizeLimit { bytes, step: plain_size.div_ceil(STEPS_PER_PLAIN_READ) });
                 let request = Request::Read { count, limit, known_up_to: self.known_up_to };
                 self.send(context, request, State::Reading { confirmed_count, sent_at: context.now });
             }
@@ -548,7 +548,7 @@ impl Reader {
         if rows.is_empty() {
             return self.retained.free_ended(context);
         }
-        let remaining = rows.split_off(self.batch_size.min(rows.len()));
+        let remaining = rows.split_off(self.batch_size.min(plain_read_size(context)).min(rows.len()));
         self.state =
             State::Claiming(Claim::of_rows(context, Task::Reader, &rows), Source::Ended { remaining });
     }
@@ -745,7 +745,7 @@ impl Reader {
         self.become_idle(context);
         self.cursor = None;
         if failure.may_have_run() {
-            self.batch_size = (self.batch_size / 2).max(1);
+            self.batch_size = (self.batch_size.min(plain_read_size(context)) / 2).max(1);
             self.growth = 2;
             self.scan = Some(PendingScan::full());
         }
@@ -758,6 +758,11 @@ impl Reader {
         let delay = context.consumer.random.spread(self.backoff.next_delay());
         self.state = State::BackingOff { until: context.now + delay };
     }
+}
+
+/// Returns the most messages that are loaded without a limit on their size.
+fn plain_read_size(context: &Context<'_>) -> usize {
+    context.consumer.budget.max_read_size().min(context.settings().read_ahead)
 }
 
 /// Notes the time of a read that has just been answered.

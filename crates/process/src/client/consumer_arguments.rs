@@ -62,8 +62,8 @@ pub struct ConsumerArguments {
     /// Longest delay before a failed message is retried
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = rsc_protocol::duration::parse, help_heading = FAILURES)]
     max_retry_delay: Duration,
-    /// Maximum number of messages read ahead per shard [default: 128, and up to 10000 while all
-    /// buffered keys are running]
+    /// Maximum number of messages read ahead per shard [default: 128, growing to 10000 while
+    /// handlers wait for messages]
     #[arg(long, value_name = "N", help_heading = TUNING)]
     read_ahead: Option<usize>,
     /// Memory for messages that are read ahead or being handled
