@@ -121,7 +121,7 @@ impl SidecarArguments {
 /// # Errors
 /// Fails if the arguments are invalid or the command cannot continue.
 pub fn run(arguments: &SidecarArguments) -> anyhow::Result<ExitCode> {
-    // Waking another thread takes more CPU time than a request does. Redis and `--listen` have their own.
+    // A delivery and its connection then share a thread. Redis and `--listen` have threads of their own.
     let runtime = tokio::runtime::Builder::new_current_thread();
     rsc_process::client::block_on_runtime(
         runtime,
