@@ -89,7 +89,19 @@ func (p *Process) startCall(client uint64, c *call) {
 	}
 	p.calls[c.id] = c
 	c.consumer.calls.Add(1)
-	go p.run(c)
+	select {
+	case p.idle <- c:
+	default:
+		go p.work(c)
+	}
+}
+
+// work runs one call after another, because growing the stack of a new goroutine costs more than a
+// quick handler. There are about as many workers as calls have run at once.
+func (p *Process) work(c *call) {
+	for ok := true; ok; c, ok = <-p.idle {
+		p.run(c)
+	}
 }
 
 func (p *Process) run(c *call) {

@@ -41,6 +41,7 @@ type Process struct {
 	outbox      outbox
 	startedAt   time.Time
 	lastID      atomic.Uint64
+	idle        chan *call // passes a call from the reader to a worker that waits
 
 	silentSeconds atomic.Int32
 	exited        chan struct{} // closed once the command has its ProcessState
@@ -83,6 +84,7 @@ func Acquire(program string, log *Log) (*Process, error) {
 		descriptors: descriptors,
 		outbox:      outbox{hasFrames: make(chan struct{}, 1)},
 		startedAt:   time.Now(),
+		idle:        make(chan *call),
 		exited:      make(chan struct{}),
 		logEnded:    make(chan struct{}),
 		clients:     []*Log{log},
@@ -193,6 +195,7 @@ func (p *Process) watchForSilence() {
 
 func (p *Process) read() {
 	defer p.descriptors.frames.Close()
+	defer close(p.idle)
 	input := bufio.NewReaderSize(p.descriptors.frames, readBufferBytes)
 	if err := p.readGreeting(input); err != nil {
 		p.fail(err)
