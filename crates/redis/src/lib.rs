@@ -32,6 +32,7 @@ pub use connection::reconnect::{Connection, Deadlines, MasterResolver, Reply, Ta
 pub use connection::replica_policy::{ReplicaPolicy, ReplicaWait};
 pub use connection::replication::Replicated;
 pub use connection::runtime::{IoRuntime, use_thread_local_connections};
+pub use connection::socket::connect as connect_tcp;
 pub use connection::witness::Testimony;
 pub use deployment::Deployment;
 pub use error::{

@@ -26,7 +26,10 @@ const MAX_FIRST_LINE_BYTES: usize = 128;
 /// Connects to the first address that accepts. The caller must apply `time_limit`.
 ///
 /// The attempts overlap, so that an address that drops packets does not use up the time limit.
-pub(crate) async fn connect(addresses: &[SocketAddr], time_limit: Duration) -> io::Result<TcpStream> {
+///
+/// # Errors
+/// Returns the last attempt's error if all have failed.
+pub async fn connect(addresses: &[SocketAddr], time_limit: Duration) -> io::Result<TcpStream> {
     let count = u32::try_from(addresses.len()).unwrap_or(u32::MAX).max(1);
     let head_start = HEAD_START.min(time_limit / 2 / count);
     let mut untried = addresses.iter().copied();

@@ -103,7 +103,7 @@ impl Connections {
     /// Opens a TCP connection.
     pub(super) async fn connect(&self) -> io::Result<TcpStream> {
         let addresses = rsc_client::http::resolve(&self.url).await.map_err(io::Error::other)?;
-        timeout(CONNECT_TIMEOUT, TcpStream::connect(addresses.as_slice())).await?
+        timeout(CONNECT_TIMEOUT, rsc_redis::connect_tcp(&addresses, CONNECT_TIMEOUT)).await?
     }
 
     /// A connection that is not ready has closed, or is still busy with its last request.
@@ -144,7 +144,6 @@ impl Connections {
 }
 
 fn configure(socket: &TcpStream) -> io::Result<()> {
-    socket.set_nodelay(true)?;
     let keepalive = TcpKeepalive::new()
         .with_time(KEEPALIVE_INTERVAL)
         .with_interval(KEEPALIVE_INTERVAL)

@@ -24,7 +24,7 @@ pub(super) fn to_json(message: &Message) -> serde_json::Result<Vec<u8>> {
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Body<'a> {
+struct Body<'a> {
     id: &'a str,
     entry_id: &'a str,
     /// `None` if the message has no key, or the key is not UTF-8.
@@ -32,9 +32,8 @@ pub(crate) struct Body<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     key_base64: Option<String>,
     shard: u32,
-    /// RFC 3339. The parent of a child process takes it from the entry ID instead.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    published_at: Option<String>,
+    /// RFC 3339.
+    published_at: String,
     deliveries: u64,
     /// At most 2^53 (protocol: "Validation"), so JavaScript reads it exactly.
     fencing_token: Option<FencingToken>,
@@ -47,17 +46,6 @@ pub(crate) struct Body<'a> {
 
 impl<'a> Body<'a> {
     fn new(message: &'a Message) -> Self {
-        let mut body = Body::with_raw_data(message);
-        body.published_at = Some(humantime::format_rfc3339_millis(message.published_at()).to_string());
-        body.data = body.fields.get(envelope::DATA).copied().and_then(|text| serde_json::from_str(text).ok());
-        if body.data.is_some() {
-            body.fields.remove(envelope::DATA);
-        }
-        body
-    }
-
-    /// Like [`Self::new`], but `data` is a field like any other, and there is no `publishedAt`.
-    pub(crate) fn with_raw_data(message: &'a Message) -> Self {
         let key = message.key_text();
         let mut body = Body {
             id: message.id(),
@@ -65,7 +53,7 @@ impl<'a> Body<'a> {
             key,
             key_base64: message.key().filter(|_| key.is_none()).map(|key| BASE64_STANDARD.encode(key)),
             shard: message.shard(),
-            published_at: None,
+            published_at: humantime::format_rfc3339_millis(message.published_at()).to_string(),
             deliveries: message.delivery_count(),
             fencing_token: message.fencing_token(),
             data: None,
@@ -74,6 +62,10 @@ impl<'a> Body<'a> {
         };
         for (name, value) in message.fields() {
             body.set_field(name, value);
+        }
+        body.data = body.fields.get(envelope::DATA).copied().and_then(|text| serde_json::from_str(text).ok());
+        if body.data.is_some() {
+            body.fields.remove(envelope::DATA);
         }
         body
     }
