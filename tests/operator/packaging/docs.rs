@@ -36,7 +36,8 @@ fn relative_links_resolve() {
         let text = read(&file);
         for target in after(&text, "](").filter_map(|rest| rest.split(')').next()) {
             let (path, section) = target.split_once('#').unwrap_or((target, ""));
-            if path.contains("://") {
+            // A quote follows the type arguments of a call in Go.
+            if path.contains("://") || path.starts_with('"') {
                 continue;
             }
             seen += 1;
