@@ -89,6 +89,9 @@ func (c *connection) open() (*opening, error) {
 		return nil, ErrClosed
 	}
 	if c.current == nil || c.current.hasFailed() {
+		if err := c.settings.check(); err != nil {
+			return nil, err
+		}
 		if err := c.acquireProcess(); err != nil {
 			return nil, err
 		}
@@ -110,7 +113,8 @@ func (c *connection) acquireProcess() (err error) {
 		return nil
 	}
 	if c.process != nil {
-		c.process.Release(c.log)
+		// It waits for the dead child's last log lines, which must not delay the callers.
+		go c.process.Release(c.log)
 	}
 	c.process, err = child.Acquire(c.settings.program, c.log)
 	return err

@@ -29,7 +29,9 @@ type BatchHandler[T any] func(ctx context.Context, messages []*Message[T]) error
 // concurrently, and the messages of each key in order.
 //
 // Once ctx has ended, no new call starts. Running calls keep their own contexts until the drain
-// ends ([WithDrainTimeout]). Consume then returns nil.
+// ends ([WithDrainTimeout]). Consume then returns nil. It cancels the calls that outlast the drain,
+// but does not wait for them, so a handler may still be running after Consume has returned.
+// [Consumer.Run] reports that in [StopReport.Unconfirmed].
 //
 // A consumer that has joined outlasts outages of Redis and of the coordinators. Consume returns
 // [ErrConfig] for an invalid option, [ErrStart] if it cannot join within 10 s, and [ErrRejected] if
@@ -123,6 +125,9 @@ type deliveryHandler = func(context.Context, []child.Delivery) error
 func (c *Consumer) run(ctx context.Context, batches *batches, handle deliveryHandler) (StopReport, error) {
 	if ctx.Err() != nil {
 		return StopReport{}, nil
+	}
+	if err := c.settings.check(); err != nil {
+		return StopReport{}, err
 	}
 	log := &child.Log{Stream: c.settings.stream, Group: c.group, Logger: c.settings.logger}
 	process, err := child.Acquire(c.settings.program, log)

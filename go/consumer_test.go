@@ -151,7 +151,7 @@ func TestPayloadThatDoesNotDecodeIsAFailedAttempt(t *testing.T) {
 	t.Parallel()
 	type order struct{ OwedCents int }
 	_, orders := start(t)
-	for _, data := range []string{`{"owed_cents": 1200}`, `{"owedCents": 47.11}`, `{"owedCents"`} {
+	for _, data := range []string{`{"owedCents": 1200}`, `{"owedCents": 47.11}`, `{"owedCents"`} {
 		orders.Publish("a", []byte(data))
 	}
 	withoutData := rsc.Outgoing[[]byte]{Key: "a", Fields: map[string]string{"x": ""}}
@@ -205,15 +205,18 @@ func TestInvalidOptionFailsOnlyItsClient(t *testing.T) {
 	plainWithCA := rsc.RedisSettings{URLs: []string{servers.RedisURL}, CAFile: "ca.pem"}
 
 	for text, options := range map[string][]rsc.ConsumerOption{
-		"WithConcurrency":      {rsc.WithConcurrency(0)},
-		"WithHandlerTimeout":   {rsc.WithHandlerTimeout(0)},
-		"WithMemberID":         {rsc.WithMemberID("")},
-		"WithMaxMessages":      {rsc.WithMaxMessages(0)},
-		"WithPerKey":           {rsc.WithPerKey(), rsc.WithOrder(rsc.ByShard)},
-		"RedisSettings.CAFile": {rsc.WithRedisSettings(plainWithCA)},
-		"readAhead":            {rsc.WithReadAhead(-1)},
-		"retryDelay":           {rsc.WithRetryDelay(-time.Second)},
-		"keyField":             {rsc.WithKeyField("\xff")},
+		"WithConcurrency":              {rsc.WithConcurrency(0)},
+		"WithHandlerTimeout":           {rsc.WithHandlerTimeout(0)},
+		"WithMemberID":                 {rsc.WithMemberID("")},
+		"WithMaxMessages":              {rsc.WithMaxMessages(0)},
+		"WithPerKey":                   {rsc.WithPerKey(), rsc.WithOrder(rsc.ByShard)},
+		"RedisSettings.CAFile":         {rsc.WithRedisSettings(plainWithCA)},
+		"WithReadAhead":                {rsc.WithReadAhead(-1)},
+		"WithRetryDelay":               {rsc.WithRetryDelay(-time.Second)},
+		"WithDrainTimeout":             {rsc.WithDrainTimeout(30)},
+		"RedisSettings.ConnectTimeout": {rsc.WithRedisSettings(rsc.RedisSettings{ConnectTimeout: 5})},
+		"WithCoordinatorCAFile":        {rsc.WithCoordinatorCAFile("\xff")},
+		"WithKeyField":                 {rsc.WithKeyField("\xff")},
 	} {
 		options = append([]rsc.ConsumerOption{servers.Option()}, options...)
 		err := rsc.ConsumeBatches(t.Context(), "orders", "g", handle, options...)
@@ -221,6 +224,8 @@ func TestInvalidOptionFailsOnlyItsClient(t *testing.T) {
 	}
 	_, err := orders.GroupClient().DeadLetters(t.Context(), "a", -1)
 	wantError(t, err, rsc.ErrConfig)
+	err = orders.Producer[int](rsc.WithPublishTimeout(10)).Start(t.Context())
+	wantError(t, err, rsc.ErrConfig, "WithPublishTimeout is 10ns")
 
 	waitUntil(t, func() bool { return healthy.Ready(t.Context()) == nil })
 	if len(result) > 0 {

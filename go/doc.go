@@ -13,8 +13,13 @@
 // # Payloads
 //
 // A payload is stored in the field "data", as JSON that [encoding/json/v2] writes and reads. Names
-// match regardless of case, underscores and dashes. A payload of the type []byte is stored as it
-// is, and nil then stands for a message without that field.
+// match regardless of case, so "cents" fills the field Cents, but "owed_cents" needs a tag. A repeated
+// name has its last value. Two names that differ in case and match one field are an error, unless its
+// tag has case:strict. Invalid Unicode is read as U+FFFD, and a [time.Duration] is a number of
+// nanoseconds.
+//
+// A payload of the type []byte is stored as it is, and nil then stands for a message without that
+// field.
 package rsc
 
 import "rsc.invalid/rsc/internal/child"

@@ -1,9 +1,8 @@
 package rsc
 
 import (
-	"encoding/json/v2"
-	"errors"
 	"fmt"
+	"reflect"
 	"time"
 )
 
@@ -40,16 +39,17 @@ type Envelope struct {
 	Traceparent, Tracestate string
 }
 
-// Decode returns the payload as a T. Its error wraps [ErrDecode].
+// Decode returns the payload as a T. Its error wraps [ErrDecode] and the cause, and its text quotes no
+// value of the payload.
 func (e *Envelope) Decode[T any]() (T, error) {
 	var payload T
 	err := e.decodeInto(&payload)
 	return payload, err
 }
 
-func (e *Envelope) decodeInto(payload any) error {
+func (e *Envelope) decodeInto[T any](payload *T) error {
 	data, ok := e.Fields[dataField]
-	if bytes, wantsBytes := payload.(*[]byte); wantsBytes {
+	if bytes, wantsBytes := any(payload).(*[]byte); wantsBytes {
 		if ok {
 			*bytes = []byte(data)
 		}
@@ -58,13 +58,8 @@ func (e *Envelope) decodeInto(payload any) error {
 	if !ok {
 		return fmt.Errorf("%w of message %s: it has no field %q", ErrDecode, e.ID, dataField)
 	}
-	// Otherwise an untagged field Cents would read {"cents": 1200} as 0.
-	err := json.Unmarshal([]byte(data), payload, json.MatchCaseInsensitiveNames(true))
-	if err == nil {
-		return nil
+	if err := decodeJSON(data, payload); err != nil {
+		return &decodeError{messageID: e.ID, payloadType: reflect.TypeFor[T](), cause: err}
 	}
-	if mismatch, ok := errors.AsType[*json.SemanticError](err); ok {
-		mismatch.JSONValue = nil // It may be personal data, and the error is logged and stored.
-	}
-	return fmt.Errorf("%w of message %s: %w", ErrDecode, e.ID, err)
+	return nil
 }

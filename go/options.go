@@ -15,6 +15,7 @@ type ProducerOption interface{ configureProducer(*settings) }
 type GroupOption interface{ configureGroup(*settings) }
 
 // Option is an option of any client. If an option is given twice, the later one applies.
+// Durations count in whole milliseconds, and one between 0 and 1 ms is refused.
 //
 // If neither the options nor the environment have an address, a credential or a CA file, a client
 // uses http://127.0.0.1:8080 and redis://127.0.0.1:6379. If you pass an address, pass its password

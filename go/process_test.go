@@ -121,6 +121,30 @@ func TestChildThatDiesEndsItsConsumerAfterTheHandlers(t *testing.T) {
 	orders.WaitUntilConsumed()
 }
 
+func TestPublishDoesNotWaitForTheLogOfADeadChild(t *testing.T) {
+	t.Parallel()
+	_, orders := start(t)
+	// The subshell keeps the log open until the test's folder is removed.
+	child := program{t, script(t, `(while [ -e "$0" ]; do sleep 0.1; done) 3>&- >/dev/null &
+		echo $$ >"$0.pid"; exec rsc "$@"`)}
+	producer := orders.Producer[int](child.option())
+	must(t, producer.Start(t.Context()))
+	first := child.pid()
+	child.signal(syscall.SIGKILL)
+
+	waitUntil(t, func() bool {
+		ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
+		defer cancel()
+		startedAt := time.Now()
+		_, err := producer.Publish(ctx, "a", 1)
+		if wait := time.Since(startedAt); wait > 4*time.Second {
+			t.Errorf("the publish has returned after %v", wait)
+		}
+		return err == nil && child.pid() != first
+	})
+	must(t, os.Remove(child.path))
+}
+
 func TestChildThatHangsIsEnded(t *testing.T) {
 	t.Parallel()
 	_, orders := start(t)
@@ -189,6 +213,8 @@ func TestChildOutlivesTheThreadThatStartedItAndEndsWithItsLastClient(t *testing.
 // The tests of internal/child have a program that greets the library, but has another version.
 func TestUnusableProgramIsExplained(t *testing.T) {
 	old := script(t, `[ "$1" = --version ] && echo rsc 0.3.0`)
+	withJSONLines := script(t, `[ "$1" = --version ] && echo rsc 0.10.0 && exit
+		printf '{"type":"reply","id":1}\n{"type":"ping"}\n' >&3; read -r end`)
 	t.Setenv("PATH", t.TempDir())
 	handle := func(context.Context, *number) error { return nil }
 	cure := "put rsc " + rsc.Version + " on the PATH, or name it with WithProgram"
@@ -197,6 +223,8 @@ func TestUnusableProgramIsExplained(t *testing.T) {
 	wantError(t, err, rsc.ErrChildProcess, "not found in $PATH", cure)
 	err = rsc.Consume(t.Context(), "orders", "g", handle, rsc.WithProgram(old))
 	wantError(t, err, rsc.ErrChildProcess, `"rsc 0.3.0"`, cure)
+	err = rsc.Consume(t.Context(), "orders", "g", handle, rsc.WithProgram(withJSONLines))
+	wantError(t, err, rsc.ErrChildProcess, "500 MiB", `"rsc 0.10.0"`, cure)
 }
 
 // It is not parallel, because it changes the environment.

@@ -116,22 +116,24 @@ func (p *Producer[T]) Close() error {
 
 // send makes one call of the child process's producer. Its error is that of the call as a whole.
 func (p *Producer[T]) send(ctx context.Context, messages []Outgoing[T]) ([]child.Result, error) {
-	call, bytes, err := encodeMessages(messages)
-	if err != nil {
-		return nil, notSent(ctx, err)
-	}
-	if tracer := p.connection.settings.tracer; tracer != nil {
-		call.Traceparent, call.Tracestate = tracer.TraceContext(ctx)
-	}
 	session, err := p.connection.begin(ctx)
 	if err != nil {
 		return nil, notSent(ctx, err)
 	}
-	if err := p.window.acquire(ctx, bytes); err != nil {
-		p.connection.pending.Done()
+	// It is deferred, because a payload's own encoding may panic.
+	defer p.connection.pending.Done()
+	var traceparent, tracestate string
+	if tracer := p.connection.settings.tracer; tracer != nil {
+		traceparent, tracestate = tracer.TraceContext(ctx)
+	}
+	call, bytes, err := p.window.admit(ctx, messages)
+	if err != nil {
 		return nil, notSent(ctx, err)
 	}
-	// The message keeps its part of the window until the reply, even if the caller has left.
+	call.Traceparent, call.Tracestate = traceparent, tracestate
+	// The message stays pending, and keeps its part of the window, until the reply, even if the caller
+	// has left.
+	p.connection.pending.Add(1)
 	finish := func() {
 		p.window.release(bytes)
 		p.connection.pending.Done()

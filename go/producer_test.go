@@ -1,10 +1,12 @@
 package rsc_test
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"os/exec"
 	"regexp"
+	"runtime"
 	"slices"
 	"strconv"
 	"sync"
@@ -88,6 +90,43 @@ func TestThousandsOfPublishesShareBatches(t *testing.T) {
 	scripts, err := strconv.Atoi(string(regexp.MustCompile(`evalsha:calls=(\d+)`).FindSubmatch(stats)[1]))
 	if err != nil || scripts > publishes/10 {
 		t.Errorf("Redis has run %d scripts: %v", scripts, err)
+	}
+}
+
+// mebibyte is a payload of 1 MiB, which counts how often it is encoded.
+type mebibyte struct{ encodings *atomic.Int32 }
+
+func (m mebibyte) MarshalText() ([]byte, error) {
+	m.encodings.Add(1)
+	return bytes.Repeat([]byte("x"), 1<<20), nil
+}
+
+func TestCallsBeyondTheWindowAreNotEncoded(t *testing.T) {
+	t.Parallel()
+	_, orders := start(t)
+	child := newProgram(t)
+	producer := orders.Producer[mebibyte](child.option(), rsc.WithPublishTimeout(patience))
+	must(t, producer.Start(t.Context()))
+	child.signal(syscall.SIGSTOP)
+	limit := int32(16 + runtime.GOMAXPROCS(0))
+	var encodings atomic.Int32
+	results := make(chan error, 2*limit)
+
+	for range cap(results) {
+		go func() {
+			_, err := producer.Publish(t.Context(), "a", mebibyte{&encodings})
+			results <- err
+		}()
+	}
+
+	waitUntil(t, func() bool { return encodings.Load() >= limit })
+	wantNothing(t, results)
+	if got := encodings.Load(); got > limit {
+		t.Errorf("%d MiB were encoded, want %d", got, limit)
+	}
+	child.signal(syscall.SIGCONT)
+	for range cap(results) {
+		must(t, receive(t, results))
 	}
 }
 

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"log/slog"
 	"os"
+	"slices"
 	"strings"
 	"time"
 
@@ -17,7 +18,8 @@ const defaultMaxMessages = 100
 // Credentials identify a client to the coordinator. The zero value stands for those in the
 // environment.
 type Credentials struct {
-	encoded any
+	// It is a pointer, because fmt prints the content of an unexported field without calling its methods.
+	encoded *child.Object
 }
 
 // Login returns credentials that log in for a token, and renew it as needed.
@@ -31,17 +33,23 @@ func Basic(username, password string) Credentials {
 }
 
 // Token returns credentials with a fixed token. The client fails once that expires.
-func Token(token string) Credentials { return Credentials{child.Object{"token": token}} }
+func Token(token string) Credentials { return Credentials{&child.Object{"token": token}} }
 
 // TokenFile returns credentials that read a token from a file, and read it again as needed.
-func TokenFile(path string) Credentials { return Credentials{child.Object{"tokenFile": path}} }
+func TokenFile(path string) Credentials { return Credentials{&child.Object{"tokenFile": path}} }
 
 func userCredentials(kind, username, password string) Credentials {
-	return Credentials{child.Object{kind: child.Object{"username": username, "password": password}}}
+	return Credentials{&child.Object{kind: child.Object{"username": username, "password": password}}}
 }
 
 // String leaves out the secret.
 func (Credentials) String() string { return "rsc.Credentials" }
+
+// GoString leaves out the secret.
+func (c Credentials) GoString() string { return c.String() }
+
+// LogValue leaves out the secret.
+func (c Credentials) LogValue() slog.Value { return slog.StringValue(c.String()) }
 
 // RedisSettings describe how to reach Redis. A field with its zero value has its default.
 type RedisSettings struct {
@@ -75,6 +83,54 @@ type RedisSettings struct {
 	ConnectTimeout time.Duration `json:"connectTimeout,omitzero"`
 }
 
+// String hides the password, the secrets in URLs, and a key that was given in place of its file.
+func (r RedisSettings) String() string { return fmt.Sprintf("%+v", r.redacted()) }
+
+// GoString hides the same secrets as [RedisSettings.String].
+func (r RedisSettings) GoString() string { return "rsc.RedisSettings" + r.String() }
+
+// LogValue hides the same secrets as [RedisSettings.String].
+func (r RedisSettings) LogValue() slog.Value { return slog.StringValue(r.String()) }
+
+// hidden replaces a secret.
+const hidden = "xxxxx"
+
+func (r RedisSettings) redacted() any {
+	if r.Password != "" {
+		r.Password = hidden
+	}
+	r.URLs = slices.Clone(r.URLs)
+	for i, url := range r.URLs {
+		r.URLs[i] = redactURL(url)
+	}
+	for _, path := range []*string{&r.KeyFile, &r.CertificateFile, &r.CAFile} {
+		if strings.Contains(*path, "-----BEGIN") {
+			*path = hidden
+		}
+	}
+	type withoutMethods RedisSettings
+	return withoutMethods(r)
+}
+
+// redactURL hides the user, the password and the query. It does not parse the URL, because a password
+// with an unescaped character would be taken for another part.
+func redactURL(url string) string {
+	address, query, hasQuery := strings.Cut(url, "?")
+	if strings.Contains(query, "@") {
+		return hidden
+	}
+	if credentials, host, ok := strings.CutLast(address, "@"); ok {
+		address = hidden + "@" + host
+		if scheme, _, _ := strings.Cut(credentials, "://"); scheme == "redis" || scheme == "rediss" {
+			address = scheme + "://" + address
+		}
+	}
+	if hasQuery {
+		return address + "?" + hidden
+	}
+	return address
+}
+
 // settings are all that an application has configured for one client.
 type settings struct {
 	stream      string
@@ -105,6 +161,44 @@ func newSettings[O any](stream string, options []O, configure func(O, *settings)
 	return s
 }
 
+// check refuses the values that cannot be passed to the child process, which checks all others.
+func (s *settings) check() error {
+	for name, value := range s.options {
+		option := "With" + strings.ToUpper(name[:1]) + initialisms.Replace(name[1:])
+		if err := checkValue(option, value); err != nil {
+			return fmt.Errorf("%w: %w", ErrConfig, err)
+		}
+	}
+	return nil
+}
+
+var initialisms = strings.NewReplacer("Id", "ID", "CaFile", "CAFile")
+
+func checkValue(option string, value any) error {
+	switch value := value.(type) {
+	case time.Duration:
+		if value != 0 && value < time.Millisecond {
+			return fmt.Errorf("%s is %v, which is less than 1 ms; give it a unit, as in 30*time.Second", option, value)
+		}
+	case int:
+		if value < 0 {
+			return fmt.Errorf("%s must not be negative", option)
+		}
+	case RedisSettings:
+		if err := checkValue("RedisSettings.ConnectTimeout", value.ConnectTimeout); err != nil {
+			return err
+		}
+	}
+	if _, err := json.Marshal(value, withUnits); err != nil {
+		return fmt.Errorf("%s has a text that is not UTF-8", option)
+	}
+	return nil
+}
+
+var withUnits = json.WithMarshalers(json.MarshalFunc(func(duration time.Duration) ([]byte, error) {
+	return fmt.Appendf(nil, `"%dms"`, duration.Milliseconds()), nil
+}))
+
 // MarshalJSONTo writes the settings as the child process expects them.
 func (s *settings) MarshalJSONTo(encoder *jsontext.Encoder) error {
 	variables := map[string]string{}
@@ -113,9 +207,6 @@ func (s *settings) MarshalJSONTo(encoder *jsontext.Encoder) error {
 			variables[name] = value
 		}
 	}
-	withUnit := json.MarshalFunc(func(duration time.Duration) ([]byte, error) {
-		return fmt.Appendf(nil, `"%dms"`, duration.Milliseconds()), nil
-	})
 	encoded := child.Object{"stream": s.stream, "options": s.options, "variables": variables}
-	return json.MarshalEncode(encoder, encoded, json.WithMarshalers(withUnit))
+	return json.MarshalEncode(encoder, encoded, withUnits)
 }

@@ -9,6 +9,9 @@ import (
 
 // Metrics returns the metrics of all clients in this process, in the text format of Prometheus. It
 // returns nothing while no client is running. Package rscprom adds them to a registry.
+//
+// Each path of [WithProgram] has its own child process. If several are running, Metrics covers only
+// the clients of the oldest.
 func Metrics(ctx context.Context) (string, error) {
 	process := child.Running()
 	if process == nil {

@@ -30,12 +30,13 @@ func Repeat[T any](t testing.TB, handler rsc.Handler[T]) rsc.Handler[T] {
 
 // RepeatBatches is like [Repeat]. No batch of repeats is longer than the one that has succeeded.
 func RepeatBatches[T any](t testing.TB, handler rsc.BatchHandler[T]) rsc.BatchHandler[T] {
-	history := history{latest: map[string][]rsc.Envelope{}}
+	history := history{latest: map[sequence][]rsc.Envelope{}}
 	return func(ctx context.Context, messages []*rsc.Message[T]) error {
 		// The handler may change its messages.
-		byKey := map[string][]rsc.Envelope{}
+		byKey := map[sequence][]rsc.Envelope{}
 		for _, message := range messages {
-			byKey[message.Key] = append(byKey[message.Key], redelivered(message.Envelope))
+			key := sequenceOf(message.Envelope)
+			byKey[key] = append(byKey[key], redelivered(message.Envelope))
 		}
 		if err := handler(ctx, messages); err != nil {
 			return err
@@ -77,14 +78,27 @@ func redelivered(envelope rsc.Envelope) rsc.Envelope {
 	return envelope
 }
 
+// sequence identifies the messages that are in order: those of a key, or a shard's without a key.
+type sequence struct {
+	key   string
+	shard int
+}
+
+func sequenceOf(envelope rsc.Envelope) sequence {
+	if envelope.Key == "" {
+		return sequence{shard: envelope.Shard}
+	}
+	return sequence{key: envelope.Key}
+}
+
 // history has the latest messages of each key.
 type history struct {
 	mu     sync.Mutex
-	latest map[string][]rsc.Envelope
+	latest map[sequence][]rsc.Envelope
 }
 
 // extend records a key's new messages, and returns them after the earlier ones.
-func (h *history) extend(key string, added []rsc.Envelope) []rsc.Envelope {
+func (h *history) extend(key sequence, added []rsc.Envelope) []rsc.Envelope {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	// A message comes again if one of its repeats was declined.

@@ -96,6 +96,26 @@ func TestRepeatedBatchesAreNoLongerThanTheNewOne(t *testing.T) {
 	}
 }
 
+func TestMessagesWithoutAKeyAreRepeatedByShard(t *testing.T) {
+	var calls string
+	handle := rsctest.Repeat(t, func(_ context.Context, m *letter) error {
+		calls += m.Data
+		return nil
+	})
+
+	for i, each := range "ABC" {
+		message := rsctest.NewMessage(t, "", string(each))
+		message.Shard = i % 2
+		if err := handle(t.Context(), message); err != nil {
+			t.Fatal(err)
+		}
+	}
+
+	if want := "AABBCAC"; calls != want {
+		t.Errorf("got %s, want %s", calls, want)
+	}
+}
+
 func TestFailedRepeatFailsTheTest(t *testing.T) {
 	wantFailure(t, "duplicate key", func(t testing.TB) {
 		_ = rsctest.Repeat(t, func(_ context.Context, m *letter) error {

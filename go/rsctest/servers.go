@@ -1,7 +1,8 @@
 // Package rsctest tests handlers and producers against private servers, without Docker.
 //
 // It needs rsc, and redis-server or valkey-server, on the PATH. It neither reads nor changes the
-// RSC_* variables, so tests may run in parallel and cannot reach the servers that those name.
+// RSC_* variables, so tests may run in parallel. Its own clients ignore those variables. A client
+// that your code creates needs [Servers.Option], or it uses the servers that the variables name.
 //
 //	func TestBilling(t *testing.T) {
 //		t.Parallel()

@@ -3,6 +3,7 @@ package child
 import (
 	"bufio"
 	"encoding/binary"
+	jsonv1 "encoding/json"
 	"encoding/json/v2"
 	"errors"
 	"io"
@@ -25,13 +26,18 @@ const (
 const (
 	// MaxFrameBytes is the longest body that the child accepts. It exits at a longer one.
 	MaxFrameBytes = 1 << 30
+	// maxChildFrameBytes is the longest body that the child sends.
+	maxChildFrameBytes = 500 << 20
 
 	headerBytes = 5
 	// absent is the length of an optional value that is not there.
 	absent = math.MaxUint32
 )
 
-var errInvalidFrame = errors.New("it has sent an invalid frame")
+var (
+	errInvalidFrame = errors.New("it has sent an invalid frame")
+	errFrameTooLong = errors.New("it has announced a frame of over 500 MiB")
+)
 
 // Delivery has the fields of rsc.Envelope, which documents them.
 type Delivery struct {
@@ -65,7 +71,7 @@ func EncodePayload[T any](payload *T) ([]byte, error) {
 	if bytes, ok := any(payload).(*[]byte); ok {
 		return *bytes, nil
 	}
-	return json.Marshal(payload)
+	return json.Marshal(payload, jsonv1.FormatDurationAsNano(true))
 }
 
 // Published has the fields of rsc.Published, which documents them.
@@ -150,7 +156,11 @@ func readFrame(input *bufio.Reader) (kind byte, body string, err error) {
 	if err != nil {
 		return 0, "", err
 	}
-	length, kind := int(binary.LittleEndian.Uint32(header)), header[4]
+	announced := binary.LittleEndian.Uint32(header)
+	if announced > maxChildFrameBytes {
+		return 0, "", errFrameTooLong
+	}
+	length, kind := int(announced), header[4]
 	if frame, err := input.Peek(headerBytes + length); err == nil {
 		body = string(frame[headerBytes:])
 		_, err = input.Discard(len(frame))

@@ -108,16 +108,17 @@ func Acquire(program string, log *Log) (*Process, error) {
 	return p, nil
 }
 
-// Running returns a child that has clients, or nil.
+// Running returns the oldest child that has clients, or nil.
 func Running() *Process {
 	shared.Lock()
 	defer shared.Unlock()
+	var oldest *Process
 	for _, p := range shared.processes {
-		if p.admit(nil) {
-			return p
+		if p.admit(nil) && (oldest == nil || p.startedAt.Before(oldest.startedAt)) {
+			oldest = p
 		}
 	}
-	return nil
+	return oldest
 }
 
 // admit reports whether the child takes clients, and adds log unless that is nil.
@@ -203,6 +204,12 @@ func (p *Process) read() {
 	}
 	for {
 		kind, body, err := readFrame(input)
+		if errors.Is(err, errFrameTooLong) {
+			// The start of a JSON line reads as such a length.
+			const problem = "%s does not speak this library's protocol (%w), and its version is %s"
+			p.fail(UnusableProgram(fmt.Errorf(problem, p.command.Path, err, versionOf(p.program))))
+			return
+		}
 		if err != nil {
 			p.fail(fmt.Errorf("%w: %s", errDied, p.describeExit()))
 			return

@@ -5,6 +5,7 @@ import (
 	"log/slog"
 	"strings"
 	"testing"
+	"time"
 )
 
 func TestProgramOfAnotherVersionIsRefused(t *testing.T) {
@@ -35,6 +36,25 @@ func TestTruncatedFrameIsAnError(t *testing.T) {
 			if err := new(Process).dispatch(kind, string(body[:length])); !errors.Is(err, errInvalidFrame) {
 				t.Errorf("kind %d with %d bytes: got %v", kind, length, err)
 			}
+		}
+	}
+}
+
+func TestRunningReturnsTheOldestChild(t *testing.T) {
+	oldest := &Process{clients: []*Log{{}}, startedAt: time.Now().Add(-time.Hour)}
+	newer := &Process{clients: []*Log{{}}, startedAt: time.Now()}
+	shared.Lock()
+	shared.processes = map[string]*Process{"oldest": oldest, "newer": newer, "unused": {}}
+	shared.Unlock()
+	defer func() {
+		shared.Lock()
+		defer shared.Unlock()
+		clear(shared.processes)
+	}()
+
+	for range 100 {
+		if Running() != oldest {
+			t.Fatal("got another child")
 		}
 	}
 }

@@ -84,7 +84,7 @@ func socketPair() (ours, theirs *os.File, err error) {
 	return os.NewFile(uintptr(pair[0]), "rsc"), os.NewFile(uintptr(pair[1]), "rsc"), err
 }
 
-// UnusableProgram returns the error for a program that is missing, or has not greeted this library.
+// UnusableProgram returns the error for a program that is missing, or does not speak the protocol.
 func UnusableProgram(cause error) error {
 	return fmt.Errorf("%w: %w; the Go library has version %[3]s, so put rsc %[3]s on the PATH, "+
 		"or name it with WithProgram", ErrChildProcess, cause, Version)
