@@ -225,7 +225,7 @@ func TestInvalidOptionFailsOnlyItsClient(t *testing.T) {
 	_, err := orders.GroupClient().DeadLetters(t.Context(), "a", -1)
 	wantError(t, err, rsc.ErrConfig)
 	err = orders.Producer[int](rsc.WithPublishTimeout(10)).Start(t.Context())
-	wantError(t, err, rsc.ErrConfig, "WithPublishTimeout is 10ns")
+	wantError(t, err, rsc.ErrConfig, "WithPublishTimeout: 10ns")
 
 	waitUntil(t, func() bool { return healthy.Ready(t.Context()) == nil })
 	if len(result) > 0 {

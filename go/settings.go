@@ -166,7 +166,8 @@ func (s *settings) check() error {
 	for name, value := range s.options {
 		option := "With" + strings.ToUpper(name[:1]) + initialisms.Replace(name[1:])
 		if err := checkValue(option, value); err != nil {
-			return fmt.Errorf("%w: %w", ErrConfig, err)
+			// It has the form of the child process's own errors.
+			return &child.Failure{Class: "ConfigError", Message: err.Error()}
 		}
 	}
 	return nil
@@ -178,11 +179,11 @@ func checkValue(option string, value any) error {
 	switch value := value.(type) {
 	case time.Duration:
 		if value != 0 && value < time.Millisecond {
-			return fmt.Errorf("%s is %v, which is less than 1 ms; give it a unit, as in 30*time.Second", option, value)
+			return fmt.Errorf("%s: %v is less than 1 ms; give it a unit, as in 30*time.Second", option, value)
 		}
 	case int:
 		if value < 0 {
-			return fmt.Errorf("%s must not be negative", option)
+			return fmt.Errorf("%s: must not be negative", option)
 		}
 	case RedisSettings:
 		if err := checkValue("RedisSettings.ConnectTimeout", value.ConnectTimeout); err != nil {
@@ -190,7 +191,7 @@ func checkValue(option string, value any) error {
 		}
 	}
 	if _, err := json.Marshal(value, withUnits); err != nil {
-		return fmt.Errorf("%s has a text that is not UTF-8", option)
+		return fmt.Errorf("%s: must be valid UTF-8", option)
 	}
 	return nil
 }

@@ -16,8 +16,7 @@ type options map[string]jsontext.Value
 func decode[T any](encoded jsontext.Value) (value T) {
 	durations := json.UnmarshalFunc(func(text []byte, duration *time.Duration) error {
 		milliseconds, err := strconv.Atoi(string(text))
-		// In RedisSettings, 0 would be the default. The library drops the nanosecond.
-		*duration = time.Duration(milliseconds)*time.Millisecond + time.Nanosecond
+		*duration = time.Duration(milliseconds) * time.Millisecond
 		return err
 	})
 	oneURL := json.UnmarshalFunc(func(text []byte, urls *[]string) error {
@@ -49,7 +48,12 @@ func toOption(name string, value jsontext.Value) any {
 		if value.Kind() == '"' {
 			return rsc.WithRedis(decode[string](value))
 		}
-		return rsc.WithRedisSettings(decode[rsc.RedisSettings](value))
+		redis := decode[rsc.RedisSettings](value)
+		if string(decode[options](value)["connectTimeout"]) == "0" {
+			// Go cannot pass 0, which stands for the default. This is the nearest invalid value.
+			redis.ConnectTimeout = time.Nanosecond
+		}
+		return rsc.WithRedisSettings(redis)
 	case "concurrency":
 		return rsc.WithConcurrency(decode[int](value))
 	case "maxDeliveries":
