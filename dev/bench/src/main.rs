@@ -93,6 +93,9 @@ enum Command {
         /// The rsc binary of 0.11.0, whose drains take turns with the measured ones.
         #[arg(long)]
         baseline: Option<PathBuf>,
+        /// Number of runs of each drain, of which the median counts.
+        #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..))]
+        rounds: u8,
     },
     /// Measure the CPU time per message of the sidecar and the commands, against plain Redis.
     Paths {
@@ -168,7 +171,9 @@ fn main() -> anyhow::Result<()> {
         Command::Takeover(program) => takeover::run(&program),
         Command::Messages { program, messages } => messages::run(&program, messages),
         Command::Replicas { program, messages } => messages::replicas::run(&program, messages),
-        Command::Network { program, baseline } => messages::network::run(&program, baseline.as_deref()),
+        Command::Network { program, baseline, rounds } => {
+            messages::network::run(&program, baseline.as_deref(), rounds)
+        }
         Command::Paths { program, baseline, only, rounds } => {
             messages::paths::run(&program, baseline.as_deref(), &only, rounds)
         }

@@ -9,13 +9,14 @@
 
 use std::time::Duration;
 
-/// The round trips in one period. At about three, the demand would never exceed the window that limits it.
-/// Many more would raise it on loopback, where a larger window only repeats more messages after a crash.
-const ROUND_TRIPS_PER_PERIOD: u32 = 8;
+/// The round trips in one period. A message is in flight for three, and each takes about three times as long
+/// under load. With fewer than that, the demand would never exceed the window that limits it. Many more would
+/// raise it on loopback, where a larger window only repeats more messages after a crash.
+const ROUND_TRIPS_PER_PERIOD: u32 = 16;
 /// Being woken adds about one round trip to a message's wait. Polling adds an empty read if none has arrived.
 const MAX_ROUND_TRIPS_TO_POLL: u32 = 4;
 /// The highest demand. A crash repeats at most this many messages of a shard.
-const MAX_DEMAND: usize = 1_024;
+const MAX_DEMAND: usize = 2_048;
 
 /// The shortest time that a consumer's reads take.
 #[derive(Clone, Copy, Debug, Default)]

@@ -29,9 +29,9 @@ const MIN_SHRINK_CAPACITY: usize = 1 << 16;
 const SEARCH_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a read or fetch is expected, before Redis is assumed to have stalled.
 const REPLY_WAIT: Duration = Duration::from_millis(500);
-/// A window that has grown may fill one part in this many of the shard's share. Large messages fill a round
+/// A window that has grown may fill one part in this many of the consumer's memory. Large messages fill a round
 /// trip without it.
-const SHARE_PER_GROWN_WINDOW: usize = 8;
+const MEMORY_PER_GROWN_WINDOW: usize = 8;
 
 /// How far the application has come in a shard.
 #[derive(Clone, Copy, Debug, Default)]
@@ -126,7 +126,8 @@ impl Shard {
 
     /// Returns the [demand](super::pace), as far as the settings and the memory allow it.
     fn demand(&self) -> usize {
-        let fitting = self.buffer.ledger.share / SHARE_PER_GROWN_WINDOW / self.message_size;
+        let max_bytes = self.settings.max_buffer_bytes / MEMORY_PER_GROWN_WINDOW;
+        let fitting = max_bytes.min(self.buffer.ledger.window_share()) / self.message_size;
         self.pace.demand().min(fitting).min(self.settings.max_buffered)
     }
 

@@ -13,7 +13,7 @@ use crate::interface::notice::{Notice, Work};
 use crate::interface::request::{Answer, OwnerStep};
 use crate::model::ids::Task;
 
-const MAX_BATCH: usize = 512;
+const MAX_BATCH: usize = 1_024;
 /// How long an acknowledgement may wait for others to join it.
 const LINGER: Duration = Duration::from_millis(1);
 

@@ -26,8 +26,6 @@ const SAMPLES: u64 = 300;
 const OTHER_CALLERS: u64 = 8;
 const MANY_CALLERS: u64 = 64;
 const MANY_CALLERS_TIME: Duration = Duration::from_secs(3);
-/// A drain's rate is the median of this many runs, in which the builds take turns.
-const ROUNDS: usize = 3;
 
 const MAX_TRIPS_PER_PUBLISH: f64 = 2.0;
 const MIN_PUBLISHES_PER_ROUND: f64 = 28.0;
@@ -70,14 +68,17 @@ struct Network {
     setup: Setup,
     deployment: Deployment,
     url: String,
+    /// A drain's rate is the median of this many runs, in which the builds take turns.
+    rounds: u8,
 }
 
-pub(crate) fn run(program: &Program, baseline: Option<&Path>) -> Result<()> {
+pub(crate) fn run(program: &Program, baseline: Option<&Path>, rounds: u8) -> Result<()> {
     let runtime = tokio::runtime::Runtime::new()?;
     for setup in SETUPS {
         let deployment = Deployment::start_durable(&program.rsc, setup.to_replica)?;
         let link = SlowLink::with_round_trip(&deployment.redis, setup.to_redis);
-        let network = Network { setup, deployment, url: format!("redis://127.0.0.1:{}", link.port()) };
+        let network =
+            Network { setup, deployment, rounds, url: format!("redis://127.0.0.1:{}", link.port()) };
         println!("Redis {:?} away, and its replica {:?} further:\n", setup.to_redis, setup.to_replica);
         println!("| Work | Result | Baseline |\n| --- | ---: | ---: |");
         runtime.block_on(network.measure_publishes())?;
@@ -163,7 +164,7 @@ impl Network {
         let case = Case::empty_handler(backlog.keys, backlog.messages);
         let mut rates = Vec::new();
         let mut baseline_rates = Vec::new();
-        for _ in 0..ROUNDS {
+        for _ in 0..self.rounds {
             rates.push(drain.command_rate(case, rsc).await?);
             if let Some(baseline) = baseline {
                 baseline_rates.push(drain.command_rate(case, baseline).await?);

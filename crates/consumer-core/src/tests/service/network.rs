@@ -59,8 +59,8 @@ fn fast_handlers_get_a_larger_window_whose_reads_are_limited_in_size() {
         settings.max_buffer_bytes = 512 << 20;
     });
     let drained = Backlog { options, ..Backlog::default() }.drain();
-    assert!(drained.per_round_trip > 250, "{}", drained.per_round_trip);
-    assert!(drained.most_pending <= 1_024, "{}", drained.most_pending);
+    assert!(drained.per_round_trip > 400, "{}", drained.per_round_trip);
+    assert!(drained.most_pending <= 2_048, "{}", drained.most_pending);
     assert!(drained.largest_plain_read <= 128, "{}", drained.largest_plain_read);
 }
 
