@@ -91,7 +91,7 @@ func (p *Producer[T]) PublishMessage(ctx context.Context, message Outgoing[T]) (
 //
 // A batch is not atomic: a failed message stops the later ones with its key, and other keys go on.
 // The [*PublishError] then has the error of each message, and the slice has the locations of the
-// others.
+// others. If a payload cannot be encoded, nothing is published.
 func (p *Producer[T]) PublishBatch(ctx context.Context, messages []Outgoing[T]) ([]Published, error) {
 	results, err := p.send(ctx, messages)
 	if err != nil {
@@ -165,7 +165,7 @@ func encodeMessages[T any](messages []Outgoing[T]) (call child.Publish, bytes in
 		message := &messages[i]
 		data, err := child.EncodePayload(&message.Data)
 		if err != nil {
-			return call, 0, fmt.Errorf("%w: failed to encode a payload: %w", ErrInvalidMessage, err)
+			return call, 0, fmt.Errorf("%w: failed to encode the payload of message %d: %w", ErrInvalidMessage, i, err)
 		}
 		bytes += int64(messageOverhead + len(message.Key) + len(data))
 		for name, value := range message.Fields {
