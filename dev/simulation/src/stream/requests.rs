@@ -134,8 +134,8 @@ impl Streams {
             let wanted = step.min(count - entries.len());
             let ids = self.read(client.shard, client.group, &client.name, wanted, client.now);
             entries.extend(ids.iter().map(|id| self.entry(*id)));
-            let fields = entries.iter().flat_map(|entry| entry.envelope().chain(entry.fields()));
-            let bytes: usize = fields.map(|(name, value)| name.len() + value.len()).sum();
+            // The model has no payloads, so it counts what a message needs in the consumer's memory.
+            let bytes: usize = entries.iter().map(|entry| entry.size).sum();
             if ids.len() < wanted || entries.len() == count || bytes >= max_bytes {
                 break ids.len() == wanted;
             }
