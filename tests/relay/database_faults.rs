@@ -34,10 +34,13 @@ async fn resumes_within_30_s_when_the_host_vanishes() {
     let fixture = Fixture::start().await;
     let database = Proxy::start(fixture.postgres.port);
     let relay = Relay::start(&fixture.cli(), &["orders", "--database-url", &url_at(database.port())]).await;
+    // The stream's own connection may open only after the relay has started.
+    fixture.insert(&["a"], 1..=1).await;
+    fixture.wait_for_rows(0).await;
 
     database.mute_open_connections();
     let vanished = Instant::now();
-    fixture.insert(&["a"], 1..=1).await;
+    fixture.insert(&["a"], 2..=2).await;
     fixture.wait_for_rows(0).await;
 
     assert!(vanished.elapsed() < Duration::from_secs(30), "{:?}", vanished.elapsed());
