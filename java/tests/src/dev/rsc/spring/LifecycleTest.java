@@ -7,7 +7,6 @@ import static org.junit.jupiter.api.Assumptions.assumeTrue;
 
 import com.fasterxml.jackson.databind.ObjectMapper;
 import dev.rsc.Codec;
-import dev.rsc.JsonCodec;
 import jakarta.validation.Valid;
 import java.io.IOException;
 import java.lang.annotation.Retention;
@@ -354,12 +353,12 @@ class LifecycleTest {
         assumeTrue(ClassUtils.isPresent(name, null), "only Boot 4 has Jackson 3");
         var application = withoutServers.withBean("new", Class.forName(name)).withBean("old", ObjectMapper.class);
         application.withBean("older", ObjectMapper.class)
-                .run(context -> assertThat(context).getBean(Codec.class).isNotInstanceOf(JsonCodec.class));
+                .run(context -> assertThat(context).getBean(Codec.class).isInstanceOf(Jackson3Codec.class));
         assertThat(output.getOut()).containsOnlyOnce("ignored=[old, older]");
         for (var setting :
                 List.of("spring.jackson2.time-zone=UTC", "spring.http.converters.preferred-json-mapper=jackson2")) {
             application.withPropertyValues(setting)
-                    .run(context -> assertThat(context).getBean(Codec.class).isInstanceOf(JsonCodec.class));
+                    .run(context -> assertThat(context).getBean(Codec.class).isInstanceOf(Jackson2Codec.class));
         }
     }
 

@@ -8,8 +8,10 @@ import java.lang.annotation.Annotation;
 import java.lang.reflect.Type;
 import java.util.Map;
 import java.util.Objects;
+import java.util.Optional;
 import java.util.stream.Collectors;
 import org.springframework.core.NestedExceptionUtils;
+import org.springframework.util.ClassUtils;
 import tools.jackson.core.JacksonException;
 import tools.jackson.databind.DeserializationFeature;
 import tools.jackson.databind.ObjectMapper;
@@ -44,6 +46,16 @@ public final class Jackson3Codec implements Codec {
                 .build();
     }
 
+    /** Uses a copy of the mapper that follows the rules. */
+    static Jackson3Codec following(ObjectMapper mapper, NumberRules rules) {
+        var numbers = new SimpleModule(Jackson3Numbers.class.getName()).setDeserializerModifier(new Jackson3Numbers());
+        return new Jackson3Codec(mapper.rebuild()
+                .configure(DeserializationFeature.ACCEPT_FLOAT_AS_INT, rules.acceptsFloats())
+                .configure(DeserializationFeature.FAIL_ON_NULL_FOR_PRIMITIVES, rules.refusesNull())
+                .addModule(numbers)
+                .build());
+    }
+
     /** Only this class names the type, because Jackson 3 is optional. */
     static Class<ObjectMapper> mapperType() {
         return ObjectMapper.class;
@@ -71,7 +83,8 @@ public final class Jackson3Codec implements Codec {
             throw new DecodeException(refusal.getMessage(), refusal);
         } catch (JacksonException error) {
             var place = error.getPath().isEmpty() ? "the top level" : pathOf(error);
-            throw new DecodeException(error.getClass().getSimpleName() + " at " + place + detailOf(error), error);
+            var detail = adviceOn(error).orElseGet(() -> detailOf(error));
+            throw new DecodeException(error.getClass().getSimpleName() + " at " + place + detail, error);
         }
     }
 
@@ -80,6 +93,24 @@ public final class Jackson3Codec implements Codec {
         return error.getPath().stream()
                 .map(step -> step.from() instanceof Map ? "a map's value" : step.getDescription())
                 .collect(Collectors.joining("->"));
+    }
+
+    /** Says which type to declare, if the value does not fit a primitive or an integer. */
+    private static Optional<String> adviceOn(JacksonException error) {
+        if (!(error instanceof MismatchedInputException mismatched) || mismatched.getTargetType() == null) {
+            return Optional.empty();
+        }
+        var type = NumberRules.scalarOf(mismatched.getTargetType());
+        var isInteger = NumberRules.isInteger(type);
+        if (!isInteger && !type.isPrimitive()) {
+            return Optional.empty();
+        }
+        var advice = ": expected a " + (isInteger ? "whole number" : type.getSimpleName());
+        if (type.isPrimitive()) {
+            var box = ClassUtils.resolvePrimitiveIfNecessary(type);
+            advice += "; if it can be null or missing, box it as " + box.getSimpleName();
+        }
+        return Optional.of(isInteger ? advice + "; if it can have a fraction, use BigDecimal" : advice);
     }
 
     /** Keep it in step with {@code JsonCodec.detailOf}, which explains it. */

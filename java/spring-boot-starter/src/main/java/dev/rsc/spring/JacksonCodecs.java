@@ -29,11 +29,13 @@ final class JacksonCodecs {
         var ofJackson2 = namesOf(context, ObjectMapper.class);
         if (!ofJackson2.isEmpty() && (ofJackson3.isEmpty() || prefersJackson2(properties))) {
             warnOfIgnored(ofJackson3);
-            return new JsonCodec(primaryOf(context, ObjectMapper.class));
+            var rules = NumberRules.of(properties, "spring.jackson2", "spring.jackson");
+            return new Jackson2Codec(primaryOf(context, ObjectMapper.class), rules);
         }
         if (!ofJackson3.isEmpty()) {
             warnOfIgnored(ofJackson2);
-            return new Jackson3Codec(primaryOf(context, Jackson3Codec.mapperType()));
+            var rules = NumberRules.of(properties, "spring.jackson");
+            return Jackson3Codec.following(primaryOf(context, Jackson3Codec.mapperType()), rules);
         }
         // The starter depends on Boot's starter for JSON, so a mapper is missing only if that is excluded.
         if (hasAny(properties, "spring.jackson")) {
