@@ -5,6 +5,7 @@ asyncio. All four use the Rust client, whose heartbeats do not need the GIL. `Gr
 `AsyncGroup` ask how one key is doing, and act on it.
 """
 
+from . import _metrics
 from ._async_consumer import AsyncConsumer
 from ._base_consumer import ConsumerHealth, ShardHealth, StopReport
 from ._consumer import Consumer
@@ -87,3 +88,7 @@ __all__ = [
     "run_all",
     "stop_on_signals",
 ]
+
+# Registering later could happen in a forked child, which may inherit the registry's lock.
+# The call is here because, with lazy imports, nothing else would run the module `_metrics`.
+_metrics.register()

@@ -36,13 +36,9 @@ METRICS_COLLECTOR = MetricsCollector()
 """Is registered in `prometheus_client.REGISTRY`, and can be added to other registries."""
 
 
-def _register() -> None:
+def register() -> None:
     try:
         from prometheus_client import REGISTRY
     except ImportError:
         return
     REGISTRY.register(METRICS_COLLECTOR)
-
-
-# Registering later could happen in a forked child, which may inherit the registry's lock.
-_register()

@@ -108,6 +108,18 @@ def test_forked_child_reports_only_its_own_metrics(servers: Servers, stream: Str
     assert output.splitlines() == ["inherited None", "child 1.0", "parent 5.0"]
 
 
+def test_lazy_imports_export_the_metrics_too(servers: Servers, stream: Stream) -> None:
+    source = f"""
+import rsc
+from prometheus_client import generate_latest
+with rsc.Producer({stream.name!r}, **{stream.urls!r}) as producer:
+    producer.publish("a", 0)
+    print(generate_latest().decode())
+"""
+    program = Program(*servers.spawn(sys.executable, "-X", "lazy_imports=all", "-c", source))
+    assert "rsc_client_producer_published_total" in program.finish()
+
+
 WEB_APPLICATION = """
 import json, os, rsc
 from prometheus_client import CollectorRegistry, Counter, make_wsgi_app, multiprocess
