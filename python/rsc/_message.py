@@ -2,14 +2,17 @@
 
 import asyncio
 import contextlib
+import copyreg
+import functools
 import itertools
 import re
 import threading
 import traceback
+from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from types import FrameType, TracebackType
-from typing import Any, Literal, Self, overload
+from typing import Any, Literal, Self, SupportsIndex, overload
 
 from . import _bridge, _json, _native, _tracing
 from . import _checks as check
@@ -56,8 +59,8 @@ class Shard:
 
 
 @dataclass(frozen=True, slots=True)
-class _Constructed:
-    """Takes the place of `_native.Message` in a message that the application has constructed."""
+class _Detached:
+    """Takes the place of `_native.Message` in a copy, such as the one that a process pool gets."""
 
     _entry_id: str
     _published_at: datetime
@@ -70,8 +73,6 @@ class _Constructed:
     _last_error: str | None
     _trace_context: tuple[str | None, str | None]
     _fencing_token: int | None
-    _is_current: bool
-    _lease_remaining: float
 
     def id(self) -> str:
         return f"{self._entry_id}@{self._shard}"
@@ -113,6 +114,46 @@ class _Constructed:
         return self._fencing_token
 
     def is_current(self) -> bool:
+        raise self._has_no_consumer("is_current")
+
+    def lease_remaining(self) -> float:
+        raise self._has_no_consumer("lease_remaining")
+
+    def _has_no_consumer(self, name: str) -> ForkError:
+        error = ForkError(f"a copy of message {self.id()} has no consumer, so {name} is unknown")
+        error.add_note("hint: check it on the original message, in the handler's process")
+        return error
+
+
+def _reduce_native(raw: _native.Message) -> tuple[Callable[..., Any], tuple[()]]:
+    detach = functools.partial(
+        _Detached,
+        _entry_id=raw.entry_id(),
+        _published_at=raw.published_at(),
+        _key=raw.key(),
+        _fields=raw.fields(),
+        _shard=raw.shard(),
+        _stream_key=raw.stream_key(),
+        _member_id=raw.member_id(),
+        _delivery_count=raw.delivery_count(),
+        _last_error=raw.last_error(),
+        _trace_context=raw.trace_context(),
+        _fencing_token=raw.fencing_token(),
+    )
+    return detach, ()
+
+
+copyreg.pickle(_native.Message, _reduce_native)
+
+
+@dataclass(frozen=True, slots=True)
+class _Constructed(_Detached):
+    """Takes the place of `_native.Message` in a message that the application has constructed."""
+
+    _is_current: bool
+    _lease_remaining: float
+
+    def is_current(self) -> bool:
         return self._is_current
 
     def lease_remaining(self) -> float:
@@ -120,11 +161,15 @@ class _Constructed:
 
 
 class Message:
-    """A stream entry. Its `repr` omits the fields, which may be sensitive."""
+    """A stream entry. Its `repr` omits the fields, which may be sensitive.
+
+    It can be pickled, as for a process pool. The copy is detached from the consumer, so its
+    `is_current` and `lease_remaining` raise `ForkError`.
+    """
 
     __slots__ = ("_data", "_fields", "_raw")
 
-    _raw: _native.Message | _Constructed
+    _raw: _native.Message | _Detached
     _fields: dict[str, bytes] | None
     _data: Any
 
@@ -424,6 +469,13 @@ class Delivery(Message):
         self._outcome = outcome
         return self._batch
 
+    def __reduce_ex__(self, protocol: SupportsIndex) -> str | tuple[Any, ...]:
+        """A copy of a consumer's delivery is a plain `Message`, because it cannot be settled."""
+        if self._batch is None:
+            return super().__reduce_ex__(protocol)
+        slots = {"_fields": self._fields, "_data": self._data}
+        return received, (self._raw,), (None, slots)
+
     def __enter__(self) -> Self:
         self._owner = caller()
         # A delivery has one span, even if its blocks are nested.
@@ -462,7 +514,7 @@ def _time_in(entry_id: str) -> datetime | None:
     return _EPOCH + int(match[1]) * _MILLISECOND if len(match[1]) <= _MAX_TIME_DIGITS else None
 
 
-def received(raw: _native.Message) -> Message:
+def received(raw: _native.Message | _Detached) -> Message:
     """Wraps a consumer's message. It skips `__init__`, so that nothing is checked or copied."""
     message = object.__new__(Message)
     message._raw = raw

@@ -46,7 +46,10 @@ class ClosedError(Error):
 
 
 class ForkError(Error, RuntimeError):
-    """A forked child used a consumer, a message or an unfinished call of its parent."""
+    """A forked child used a consumer, a message or an unfinished call of its parent.
+
+    A pickled copy of a message raises it too, for what only the consumer knows.
+    """
 
 
 class ShardLostError(Error):

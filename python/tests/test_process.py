@@ -486,6 +486,35 @@ def test_will_outlives_one_forked_child_and_waits_for_another(
     assert stream.member_rows()["m"]["termination"] == "PROCESS_ENDED"
 
 
+def test_process_pool_gets_a_detached_copy_of_a_message(servers: Servers, stream: Stream) -> None:
+    stream.publish("ab")
+    source = """
+        from concurrent.futures import ProcessPoolExecutor
+        from operator import attrgetter
+
+        content = attrgetter(
+            "id", "entry_id", "published_at", "key", "data", "fields", "shard", "stream_key",
+            "member_id", "delivery_count", "last_error", "traceparent", "fencing_token",
+        )
+
+        def check(message):
+            assert pool.submit(content, message).result() == content(message)
+            assert pool.submit(type, message).result() is rsc.Message
+            for name in "is_current", "lease_remaining":
+                error = pool.submit(attrgetter(name), message).exception()
+                assert isinstance(error, rsc.ForkError) and name in str(error)
+            print("copied", type(message).__name__)
+
+        with ProcessPoolExecutor(1) as pool, rsc.Consumer(*ARGS, **URLS) as consumer:
+            with consumer.receive(1)[0] as delivery:
+                check(delivery)
+            consumer.run(lambda message: (consumer.stop(), check(message)))
+    """
+    output = Program.start(servers, stream, source).finish()
+    assert output.splitlines() == ["copied Delivery", "copied Message"]
+    assert stream.is_consumed()
+
+
 def test_forked_child_of_a_handler_can_be_terminated(servers: Servers, stream: Stream) -> None:
     stream.publish("a")
     source = """
