@@ -5,6 +5,7 @@ import contextlib
 import copyreg
 import functools
 import itertools
+import logging
 import re
 import threading
 import traceback
@@ -636,4 +637,10 @@ def fail(batch: _native.Batch, error: BaseException | str) -> None:
         exception = None if isinstance(error, str) else error
         # The Rust client decides what to log. Only here do the traceback and its context exist.
         for event in batch.fail(describe(error), _is_permanent(error), exception is not None):
-            _bridge.log_event(event, exception)
+            _bridge.log_event(event, None if _is_repeated_failure(event) else exception)
+
+
+def _is_repeated_failure(event: _bridge.Event) -> bool:
+    """A retry is logged as an error if its failure is new, and otherwise at a lower level."""
+    _, level, fields = event
+    return level < logging.ERROR and "retry_in_ms" in dict(fields)

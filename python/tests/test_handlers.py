@@ -521,7 +521,8 @@ def test_logs_first_failure_and_dead_letter_as_errors(
         assert record.name == "rsc.consumer"
         assert vars(record)["rsc_fields"].items() >= names.items()
         assert 'key="a\\nb" id=' in record.getMessage()
-        assert record.exc_info and record.exc_info[0] is ZeroDivisionError
+    tracebacks = [record.exc_info and record.exc_info[0] for record in records]
+    assert tracebacks == [ZeroDivisionError, None, ZeroDivisionError]
     assert "assignment changed" in caplog.text and "shard assigned" not in caplog.text
 
 
