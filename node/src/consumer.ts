@@ -3,7 +3,7 @@
 import { AsyncLocalStorage, AsyncResource } from "node:async_hooks";
 import { setImmediate as nextTurn } from "node:timers/promises";
 
-import { causesOf, describe } from "./causes.js";
+import { causesOf, describeChain } from "./causes.js";
 import { ClosedError, ConfigError, Declined, Permanent } from "./errors.js";
 import { ClientLog } from "./log.js";
 import { decode, type Message } from "./message.js";
@@ -259,7 +259,7 @@ function isCancelledOnRequest({ reason }: AbortSignal): boolean {
 
 function outcomeOf(error: unknown): Exclude<Outcome, "done"> {
   const chain = causesOf(error);
-  const text = chain.map(describe).join(": ").slice(0, MAX_ERROR_LENGTH).toWellFormed();
+  const text = describeChain(error).slice(0, MAX_ERROR_LENGTH).toWellFormed();
   if (chain.some((link) => link instanceof Permanent)) return { permanent: text };
   const declined = chain.find((link) => link instanceof Declined);
   return declined ? { declined: declined.delayMs } : { failed: text };

@@ -76,6 +76,39 @@ test("each kind of logger gets its arguments, and one that fails loses no line",
   await assert.rejects(fail({} as rsc.Logger), /logger must have the methods/);
 });
 
+test("the log and the stored error list the errors within an error", async () => {
+  await using deployment = await Deployment.start();
+  const orders = await deployment.createStream("orders");
+  const refused = new AggregateError([
+    new Error("refused ::1"),
+    new Error("refused", { cause: "127.0.0.1" }),
+  ]);
+  const cyclic = new AggregateError([], "all failed");
+  cyclic.errors.push(cyclic);
+  const cases: [Error, string][] = [
+    [
+      new TypeError("fetch failed", { cause: refused }),
+      "TypeError: fetch failed: AggregateError [Error: refused ::1; Error: refused: 127.0.0.1]",
+    ],
+    [cyclic, "AggregateError: all failed [AggregateError: all failed]"],
+    [new AggregateError(Array(18).fill("x")), `AggregateError [${"x; ".repeat(16)}and 2 more]`],
+    [new SuppressedError("in dispose", "in the block"), "SuppressedError [in the block; in dispose]"],
+  ];
+  for (const index of cases.keys()) await orders.publish("a", index);
+  const logged: unknown[] = [];
+  const logger = { warn() {}, error: (fields: { error?: unknown }) => void logged.push(fields.error) };
+  const stored: unknown[] = [];
+  const handler = (message: rsc.Message) => {
+    if (message.deliveryCount === 1) throw cases[message.data as number]![0];
+    stored.push(message.lastError);
+  };
+  await orders.consume(handler, { logger, retryDelay: "1ms", timeout: "60s" });
+
+  const expected = cases.map(([, text]) => text);
+  assert.deepEqual([...new Set(stored)].filter(Boolean), expected);
+  assert.deepEqual(logged, expected);
+});
+
 test("the logger gets the output of a child that fails to start", async (context) => {
   const directory = await mkdtemp(`${tmpdir()}/rsc-`);
   const path = process.env.PATH;
