@@ -92,6 +92,7 @@ func (e *PermanentError) Unwrap() error { return e.Err }
 
 // Declined returns the error with which a handler has its message delivered again after delay,
 // without counting a failure. The key's later messages wait meanwhile. The result may be wrapped.
+// A delay below 1 ms counts as 1 ms.
 func Declined(delay time.Duration) error {
 	return &DeclinedError{Delay: delay}
 }
