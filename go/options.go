@@ -61,7 +61,12 @@ func WithCoordinatorCAFile(path string) Option { return set("coordinatorCaFile",
 func WithRedis(url string) Option { return WithRedisSettings(RedisSettings{URLs: []string{url}}) }
 
 // WithRedisSettings is like [WithRedis], for Cluster, Sentinel, a password file or custom TLS.
-func WithRedisSettings(redis RedisSettings) Option { return set("redis", redis) }
+func WithRedisSettings(redis RedisSettings) Option {
+	if redis.Password != nil && *redis.Password == "" {
+		redis.Password = nil
+	}
+	return set("redis", new(plainRedisSettings(redis)))
+}
 
 // WithCommandTimeout limits one Redis command of a consumer or producer. Default: 2 s.
 func WithCommandTimeout(timeout time.Duration) Option { return set("commandTimeout", timeout) }
@@ -80,7 +85,7 @@ func WithTracer(tracer Tracer) Option {
 // WithEnvironment replaces the source of the RSC_* variables, which is [os.Environ] by default. With
 // nil, the client ignores them.
 func WithEnvironment(variables []string) Option {
-	return option(func(s *settings) { s.environment = variables })
+	return option(func(s *settings) { s.environment = &variables })
 }
 
 // WithProgram sets the path of the rsc program. Default: the one on the PATH.

@@ -1,6 +1,7 @@
 package rsc
 
 import (
+	jsonv1 "encoding/json"
 	"encoding/json/jsontext"
 	"encoding/json/v2"
 	"fmt"
@@ -18,8 +19,13 @@ const defaultMaxMessages = 100
 // Credentials identify a client to the coordinator. The zero value stands for those in the
 // environment.
 type Credentials struct {
-	// It is a pointer, because fmt prints the content of an unexported field without calling its methods.
-	encoded *child.Object
+	// fmt prints the content of an unexported field without calling its methods. It can also follow a
+	// pointer to a map, but never one to an interface.
+	encoded *any
+}
+
+func newCredentials(kind string, secret any) Credentials {
+	return Credentials{new(any(child.Object{kind: secret}))}
 }
 
 // Login returns credentials that log in for a token, and renew it as needed.
@@ -33,13 +39,13 @@ func Basic(username, password string) Credentials {
 }
 
 // Token returns credentials with a fixed token. The client fails once that expires.
-func Token(token string) Credentials { return Credentials{&child.Object{"token": token}} }
+func Token(token string) Credentials { return newCredentials("token", token) }
 
 // TokenFile returns credentials that read a token from a file, and read it again as needed.
-func TokenFile(path string) Credentials { return Credentials{&child.Object{"tokenFile": path}} }
+func TokenFile(path string) Credentials { return newCredentials("tokenFile", path) }
 
 func userCredentials(kind, username, password string) Credentials {
-	return Credentials{&child.Object{kind: child.Object{"username": username, "password": password}}}
+	return newCredentials(kind, child.Object{"username": username, "password": password})
 }
 
 // String leaves out the secret.
@@ -52,6 +58,9 @@ func (c Credentials) GoString() string { return c.String() }
 func (c Credentials) LogValue() slog.Value { return slog.StringValue(c.String()) }
 
 // RedisSettings describe how to reach Redis. A field with its zero value has its default.
+//
+// Printing, logging or marshaling them hides their secrets. If they are in an unexported field of your
+// struct, fmt prints URLs as they are, so keep the password in Password or PasswordFile.
 type RedisSettings struct {
 	// URLs name one server, some nodes of a cluster, or all sentinels. Use rediss:// for TLS.
 	URLs []string `json:"urls"`
@@ -61,8 +70,9 @@ type RedisSettings struct {
 	SentinelMaster string `json:"sentinelMaster,omitzero"`
 	// Username is the ACL user. Default: the URL's.
 	Username string `json:"username,omitzero"`
-	// Password is that user's password. Default: the URL's.
-	Password string `json:"password,omitzero"`
+	// Password is that user's password, as in new(os.Getenv("REDIS_PASSWORD")). It is a pointer so that
+	// fmt never prints it. Default: the URL's.
+	Password *string `json:"password,omitzero"`
 	// PasswordFile has the password, and is read again for every new connection.
 	PasswordFile string `json:"passwordFile,omitzero"`
 	// Database is the number of the database. Default: the URL's.
@@ -83,21 +93,31 @@ type RedisSettings struct {
 	ConnectTimeout time.Duration `json:"connectTimeout,omitzero"`
 }
 
-// String hides the password, the secrets in URLs, and a key that was given in place of its file.
-func (r RedisSettings) String() string { return fmt.Sprintf("%+v", r.redacted()) }
+// plainRedisSettings has no methods, so its JSON has the secrets. The child process gets this form.
+type plainRedisSettings RedisSettings
 
-// GoString hides the same secrets as [RedisSettings.String].
+// MarshalJSON hides the password, the secrets in URLs, and a key that was given in place of its file.
+func (r RedisSettings) MarshalJSON() ([]byte, error) { return jsonv1.Marshal(r.redacted()) }
+
+// String hides the same secrets as [RedisSettings.MarshalJSON].
+func (r RedisSettings) String() string {
+	// Version 1 of the encoder takes every value that the fields can have.
+	text, _ := r.MarshalJSON()
+	return string(text)
+}
+
+// GoString hides the same secrets as [RedisSettings.MarshalJSON].
 func (r RedisSettings) GoString() string { return "rsc.RedisSettings" + r.String() }
 
-// LogValue hides the same secrets as [RedisSettings.String].
+// LogValue hides the same secrets as [RedisSettings.MarshalJSON].
 func (r RedisSettings) LogValue() slog.Value { return slog.StringValue(r.String()) }
 
 // hidden replaces a secret.
 const hidden = "xxxxx"
 
-func (r RedisSettings) redacted() any {
-	if r.Password != "" {
-		r.Password = hidden
+func (r RedisSettings) redacted() plainRedisSettings {
+	if r.Password != nil && *r.Password != "" {
+		r.Password = new(hidden)
 	}
 	r.URLs = slices.Clone(r.URLs)
 	for i, url := range r.URLs {
@@ -108,8 +128,7 @@ func (r RedisSettings) redacted() any {
 			*path = hidden
 		}
 	}
-	type withoutMethods RedisSettings
-	return withoutMethods(r)
+	return plainRedisSettings(r)
 }
 
 // redactURL hides the user, the password and the query. It does not parse the URL, because a password
@@ -135,7 +154,7 @@ func redactURL(url string) string {
 type settings struct {
 	stream      string
 	options     child.Object // those that the child process applies
-	environment []string
+	environment *[]string    // a pointer, so that printing a client shows no password
 	program     string
 	logger      *slog.Logger
 	tracer      Tracer
@@ -151,7 +170,7 @@ func newSettings[O any](stream string, options []O, configure func(O, *settings)
 	s := &settings{
 		stream:      stream,
 		options:     child.Object{},
-		environment: os.Environ(),
+		environment: new(os.Environ()),
 		program:     child.DefaultProgram,
 		batches:     batches{MaxMessages: defaultMaxMessages},
 	}
@@ -185,7 +204,7 @@ func checkValue(option string, value any) error {
 		if value < 0 {
 			return fmt.Errorf("%s: must not be negative", option)
 		}
-	case RedisSettings:
+	case *plainRedisSettings:
 		if err := checkValue("RedisSettings.ConnectTimeout", value.ConnectTimeout); err != nil {
 			return err
 		}
@@ -203,7 +222,7 @@ var withUnits = json.WithMarshalers(json.MarshalFunc(func(duration time.Duration
 // MarshalJSONTo writes the settings as the child process expects them.
 func (s *settings) MarshalJSONTo(encoder *jsontext.Encoder) error {
 	variables := map[string]string{}
-	for _, variable := range s.environment {
+	for _, variable := range *s.environment {
 		if name, value, _ := strings.Cut(variable, "="); strings.HasPrefix(name, "RSC_") {
 			variables[name] = value
 		}
