@@ -82,8 +82,7 @@ public final class JsonCodec implements Codec {
         if (!(error instanceof MismatchedInputException mismatched) || mismatched.getTargetType() == null) {
             return Optional.empty();
         }
-        var target = mismatched.getTargetType();
-        var type = target.isArray() && target.getComponentType().isPrimitive() ? target.getComponentType() : target;
+        var type = WholeNumbers.scalarOf(mismatched.getTargetType());
         var advice = new ArrayList<String>();
         if (type.isPrimitive()) {
             advice.add("if it can be null or missing, box it as " + ClassUtil.wrapperType(type).getSimpleName());

@@ -5,6 +5,7 @@ import com.fasterxml.jackson.databind.ObjectMapper;
 import com.fasterxml.jackson.databind.module.SimpleModule;
 import dev.rsc.Codec;
 import dev.rsc.JsonCodec;
+import dev.rsc.WholeNumbers;
 import java.io.IOException;
 import java.lang.reflect.Type;
 import java.util.function.Supplier;
@@ -26,8 +27,8 @@ final class Jackson2Codec implements Codec {
         var copy = new ObjectMapper(mapper) {};
         copy.configure(DeserializationFeature.ACCEPT_FLOAT_AS_INT, rules.acceptsFloats());
         copy.configure(DeserializationFeature.FAIL_ON_NULL_FOR_PRIMITIVES, rules.refusesNull());
-        var module = new SimpleModule(Jackson2WholeNumbers.class.getName());
-        return copy.registerModule(module.setDeserializerModifier(new Jackson2WholeNumbers()));
+        var module = new SimpleModule(WholeNumbers.class.getName());
+        return copy.registerModule(module.setDeserializerModifier(new WholeNumbers()));
     }
 
     @Override

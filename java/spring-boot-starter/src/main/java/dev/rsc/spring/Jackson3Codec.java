@@ -4,6 +4,7 @@ import dev.rsc.Codec;
 import dev.rsc.ConfigException;
 import dev.rsc.DecodeException;
 import dev.rsc.JsonCodec;
+import dev.rsc.WholeNumbers;
 import java.lang.annotation.Annotation;
 import java.lang.reflect.Type;
 import java.util.Map;
@@ -100,8 +101,8 @@ public final class Jackson3Codec implements Codec {
         if (!(error instanceof MismatchedInputException mismatched) || mismatched.getTargetType() == null) {
             return Optional.empty();
         }
-        var type = NumberRules.scalarOf(mismatched.getTargetType());
-        var isInteger = NumberRules.isInteger(type);
+        var type = WholeNumbers.scalarOf(mismatched.getTargetType());
+        var isInteger = WholeNumbers.isInteger(type);
         if (!isInteger && !type.isPrimitive()) {
             return Optional.empty();
         }

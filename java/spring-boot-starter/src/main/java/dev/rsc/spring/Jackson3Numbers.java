@@ -1,5 +1,6 @@
 package dev.rsc.spring;
 
+import dev.rsc.WholeNumbers;
 import tools.jackson.core.JsonParser;
 import tools.jackson.core.JsonToken;
 import tools.jackson.databind.BeanDescription;
@@ -12,7 +13,7 @@ import tools.jackson.databind.jsontype.TypeDeserializer;
 import tools.jackson.databind.type.ArrayType;
 import tools.jackson.databind.util.TokenBuffer;
 
-/** Does for Jackson 3 what {@link Jackson2WholeNumbers} does, and treats a missing primitive as null. */
+/** Does for Jackson 3 what {@link WholeNumbers} does, and treats a missing primitive as null. */
 final class Jackson3Numbers extends ValueDeserializerModifier {
     private static final long serialVersionUID = 1L;
 
@@ -32,7 +33,7 @@ final class Jackson3Numbers extends ValueDeserializerModifier {
     }
 
     private static ValueDeserializer<?> modify(Class<?> type, ValueDeserializer<?> deserializer) {
-        var isAffected = (NumberRules.isInteger(type) || type.isPrimitive()) && NumberRules.isJacksons(deserializer);
+        var isAffected = (WholeNumbers.isInteger(type) || type.isPrimitive()) && WholeNumbers.isJacksons(deserializer);
         return isAffected ? new Deserializer(deserializer) : deserializer;
     }
 
@@ -65,7 +66,7 @@ final class Jackson3Numbers extends ValueDeserializerModifier {
         /** Returns a parser at the start of the current value, in which each whole number is an integer. */
         private JsonParser withIntegers(JsonParser parser, DeserializationContext context) {
             var mayHaveFloats = parser.hasToken(JsonToken.VALUE_NUMBER_FLOAT) || parser.hasToken(JsonToken.START_ARRAY);
-            if (!mayHaveFloats || !NumberRules.isInteger(handledType())) {
+            if (!mayHaveFloats || !WholeNumbers.isInteger(handledType())) {
                 return parser;
             }
             var copy = context.bufferForInputBuffering(parser);
@@ -83,7 +84,7 @@ final class Jackson3Numbers extends ValueDeserializerModifier {
 
         private static void copyValue(JsonParser parser, TokenBuffer copy) {
             var isFloat = parser.hasToken(JsonToken.VALUE_NUMBER_FLOAT);
-            var integer = isFloat ? NumberRules.toInteger(parser.getDecimalValue()).orElse(null) : null;
+            var integer = isFloat ? WholeNumbers.toInteger(parser.getDecimalValue()).orElse(null) : null;
             if (integer == null) {
                 copy.copyCurrentStructure(parser);
             } else {
