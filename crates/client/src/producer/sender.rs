@@ -122,8 +122,16 @@ pub(super) async fn run(
         if has_response {
             shared.notify_changed();
         }
-        for (request, receipt) in sender.requests.drain(..) {
+        for (request, receipt) in std::mem::take(&mut sender.requests) {
+            let goes_ahead = request.is_worth_a_write();
             in_flight.push(breakers.observe(request.shard(), request.send(receipt)));
+            if goes_ahead {
+                // Redis appends this batch while the commands of the next ones are built.
+                if let Some(Some(reply)) = in_flight.next().now_or_never() {
+                    pausing.push(after_pause(sender.on_reply(reply)));
+                }
+                tokio::task::yield_now().await;
+            }
         }
         let wakeup = Instant::now() + wakes_in.clamp(MIN_SLEEP, MAX_SLEEP);
         if has_fired || wakeup < timer.deadline() {

@@ -29,6 +29,9 @@ use crate::message_id;
 use crate::state::Batch;
 use crate::transport::redis::Redis;
 
+/// Building the command of this many messages takes several times as long as a write to the socket.
+const MESSAGES_WORTH_A_WRITE: usize = 64;
+
 /// One batch with its messages.
 pub(super) struct Request<'a> {
     shared: &'a Shared,
@@ -155,6 +158,13 @@ impl<'a> Request<'a> {
 
     pub(super) fn shard(&self) -> u32 {
         self.target.shard
+    }
+
+    /// Returns whether to send the batch before the commands of other shards are built.
+    ///
+    /// If writes wait for replicas, that would cost the others a round.
+    pub(super) fn is_worth_a_write(&self) -> bool {
+        self.messages.len() >= MESSAGES_WORTH_A_WRITE && !self.may_wait_for_replicas()
     }
 
     /// Adds the message at `index` of a call.
