@@ -67,14 +67,14 @@ fn entry(value: Value) -> Result<Option<Entry>, RedisClientError> {
     if fields == Value::Nil {
         return Ok(None);
     }
-    let mut values = sequence(fields)?.into_iter();
-    let mut fields = Vec::with_capacity(values.len() / 2);
-    while let (Some(name), Some(value)) = (values.next(), values.next()) {
-        fields.push((bytes(name)?, bytes(value)?));
+    let values = sequence(fields)?;
+    let pairs = values.as_chunks().0.iter();
+    let fields = pairs.clone().filter_map(|[name, value]| Some((as_bytes(name)?, as_bytes(value)?)));
+    if fields.clone().count() < pairs.len() {
+        return Err(unexpected("expected a string"));
     }
     let id = text(id)?;
-    let position = parse_id(&id)?;
-    Ok(Some(Entry::new(id, position, fields)))
+    Ok(Some(Entry::copy_from(&id, parse_id(&id)?, fields)))
 }
 
 /// Parses the reply of `read_keys.lua` for `ids`.
@@ -195,9 +195,13 @@ fn integer(value: &Value) -> Result<i64, RedisClientError> {
 }
 
 fn bytes(value: Value) -> Result<Vec<u8>, RedisClientError> {
+    as_bytes(&value).map(<[u8]>::to_vec).ok_or_else(|| unexpected("expected a string"))
+}
+
+fn as_bytes(value: &Value) -> Option<&[u8]> {
     match value {
-        Value::BulkString(bytes) => Ok(bytes),
-        Value::SimpleString(text) => Ok(text.into_bytes()),
-        _ => Err(unexpected("expected a string")),
+        Value::BulkString(bytes) => Some(bytes),
+        Value::SimpleString(text) => Some(text.as_bytes()),
+        _ => None,
     }
 }

@@ -77,7 +77,7 @@ pub(crate) fn log(context: &Context, event: Event, line: &Line<'_>) {
                 context.group,
                 shard = line.shard,
                 key = key.as_deref(),
-                id = line.entry.id,
+                id = line.entry.id(),
                 messages = line.batch_size,
                 deliveries = line.deliveries,
                 retry_in_ms = line.retry_in.map(|delay| u64::try_from(delay.as_millis()).unwrap_or(u64::MAX)),
@@ -297,7 +297,7 @@ mod tests {
     fn key_is_shortened_text() {
         let printable = |key: &[u8]| {
             let fields = vec![(envelope::KEY.as_bytes().to_vec(), key.to_vec())];
-            printable_key(&Entry::new("1-1".to_owned(), "1-1".parse().unwrap(), fields)).unwrap()
+            printable_key(&Entry::new("1-1".parse().unwrap(), &fields)).unwrap()
         };
         assert_eq!(printable(b"a\xff"), "a\u{fffd}");
         let longest = "\u{1f600}".repeat(MAX_KEY_LENGTH);

@@ -186,7 +186,7 @@ impl Message {
     /// Messages in other shards can have the same one, so recognize a repeat by [`id`](Self::id).
     #[must_use]
     pub fn entry_id(&self) -> &str {
-        &self.entry.id
+        self.entry.id()
     }
 
     /// Returns when Redis stored the message, which is the time in its [entry ID](Self::entry_id).

@@ -148,7 +148,7 @@ impl MessageBuilder {
         let entry_id = self.entry_id.unwrap_or_else(unique_entry_id);
         Message {
             lease: Arc::new(lease),
-            entry: Arc::new(Entry::new(entry_id.to_string(), entry_id, self.fields)),
+            entry: Arc::new(Entry::new(entry_id, &self.fields)),
             id: OnceLock::new(),
             fencing_token: self.fencing_token,
             delivery_count: self.delivery_count,

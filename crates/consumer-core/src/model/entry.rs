@@ -2,29 +2,32 @@
 
 use rsc_protocol::envelope;
 use rsc_protocol::monitoring::EntryId;
+use smallvec::SmallVec;
 
 /// An estimate of the bytes that a buffered message needs beyond its fields.
 const ENTRY_OVERHEAD: usize = 384;
 /// An estimate of the bytes that a field needs beyond its name and value.
 pub const FIELD_OVERHEAD: usize = 80;
 
+/// A typical message has its data, its key and its epoch.
+const USUAL_FIELDS: usize = 3;
+
 /// A field name and its value.
 pub type Field = (Vec<u8>, Vec<u8>);
 
 /// A stream entry.
 ///
-/// One thread reads it and another frees it, which is slow for each allocation. All of its fields therefore
-/// share one buffer.
+/// One thread reads it and another frees it, which is slow for each allocation. Its ID and all of its fields
+/// therefore share one buffer. Sharing that of the whole reply would let one kept message pin all others.
 #[derive(Debug)]
 pub struct Entry {
-    /// The ID as Redis has returned it.
-    pub id: String,
     /// The parsed ID.
     pub position: EntryId,
-    /// The names and values of all fields.
+    /// The text of the ID, and then the names and values of all fields.
     bytes: Box<[u8]>,
+    id_len: usize,
     /// The reserved fields, and then the application's.
-    spans: Box<[FieldSpan]>,
+    spans: SmallVec<FieldSpan, USUAL_FIELDS>,
     /// The number of reserved fields.
     envelope_len: usize,
     key: Option<KeySource>,
@@ -50,52 +53,65 @@ enum KeySource {
 }
 
 impl Entry {
-    /// Separates the envelope from the application's fields.
-    ///
-    /// `id` is the text of `position`. Keeping it is cheaper than formatting it again.
+    /// Like [`Self::copy_from`], for fields that are owned.
     #[must_use]
-    pub fn new(id: String, position: EntryId, fields: Vec<Field>) -> Self {
-        Entry::copy_from(id, position, &fields)
+    pub fn new(position: EntryId, fields: &[Field]) -> Self {
+        let fields = fields.iter().map(|(name, value)| (name.as_slice(), value.as_slice()));
+        Entry::copy_from(&position.to_string(), position, fields)
     }
 
     /// Stands for a message whose fields need `data` bytes once they are loaded.
     #[must_use]
     pub fn without_payload(position: EntryId, key: Vec<u8>, epoch: Vec<u8>, data: usize) -> Self {
-        let envelope = [(envelope::KEY, key), (envelope::EPOCH, epoch)];
+        let envelope = [(envelope::KEY.into(), key), (envelope::EPOCH.into(), epoch)];
         Entry {
             size: data.saturating_add(ENTRY_OVERHEAD),
             has_payload: false,
-            ..Entry::copy_from(position.to_string(), position, &envelope)
+            ..Entry::new(position, &envelope)
         }
     }
 
-    fn copy_from(id: String, position: EntryId, fields: &[(impl AsRef<[u8]>, Vec<u8>)]) -> Self {
-        let fields = fields.iter().map(|(name, value)| (name.as_ref(), value));
-        let length = fields.clone().map(|(name, value)| name.len() + value.len()).sum();
-        let mut bytes = Vec::with_capacity(length);
-        let mut append = |(name, value): (&[u8], &Vec<u8>)| {
+    /// Separates the envelope from the application's fields.
+    ///
+    /// `id` is the text of `position`. Keeping it is cheaper than formatting it again.
+    #[must_use]
+    pub fn copy_from<'a>(
+        id: &str,
+        position: EntryId,
+        fields: impl Iterator<Item = (&'a [u8], &'a [u8])> + Clone,
+    ) -> Self {
+        let length: usize = fields.clone().map(|(name, value)| name.len() + value.len()).sum();
+        let mut bytes = Vec::with_capacity(id.len() + length);
+        bytes.extend_from_slice(id.as_bytes());
+        let mut append = |(name, value): (&[u8], &[u8])| {
             let name_start = bytes.len();
             bytes.extend_from_slice(name);
             bytes.extend_from_slice(value);
             FieldSpan { name_start, value_start: name_start + name.len(), end: bytes.len() }
         };
-        let mut spans = Vec::with_capacity(fields.len());
+        let mut spans = SmallVec::new();
         spans.extend(fields.clone().filter(|(name, _)| envelope::is_reserved(name)).map(&mut append));
         let envelope_len = spans.len();
         spans.extend(fields.filter(|(name, _)| !envelope::is_reserved(name)).map(&mut append));
 
         let mut entry = Entry {
-            id,
             position,
             size: length + spans.len() * FIELD_OVERHEAD + ENTRY_OVERHEAD,
             bytes: bytes.into(),
-            spans: spans.into(),
+            id_len: id.len(),
+            spans,
             envelope_len,
             key: None,
             has_payload: true,
         };
         entry.key = entry.find_last(entry.envelope_spans(), envelope::KEY).map(KeySource::Envelope);
         entry
+    }
+
+    /// Returns the ID as Redis has returned it.
+    pub fn id(&self) -> &str {
+        // These bytes are a copy of a text.
+        str::from_utf8(&self.bytes[..self.id_len]).unwrap_or_default()
     }
 
     /// Takes the key from the last field with this name, unless the message has an `rsc-key`.

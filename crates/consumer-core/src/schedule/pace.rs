@@ -3,16 +3,18 @@
 //! A message is in flight for at least three round trips: its read, its call and its acknowledgement. With 128
 //! of them and a round trip of 10 ms, a shard delivers 4,000 a second, however many handlers are idle. As in
 //! TCP's [dynamic right-sizing], the *demand* is therefore what the handlers have finished in the last few
-//! round trips. It is small on loopback, and with slow handlers.
+//! round trips. It is small with slow handlers.
 //!
 //! [dynamic right-sizing]: https://doi.org/10.1109/ICCCN.2001.956233
 
 use std::time::Duration;
 
 /// The round trips in one period. A message is in flight for three, and each takes about three times as long
-/// under load. With fewer than that, the demand would never exceed the window that limits it. Many more would
-/// raise it on loopback, where a larger window only repeats more messages after a crash.
+/// under load. With fewer than that, the demand would never exceed the window that limits it.
 const ROUND_TRIPS_PER_PERIOD: u32 = 16;
+/// With a shorter round trip, there is no demand. The script of a larger read costs Redis about as much time as
+/// the trips that it would save, and a larger window would only repeat more messages after a crash.
+const MIN_ROUND_TRIP: Duration = Duration::from_millis(1);
 /// Being woken adds about one round trip to a message's wait. Polling adds an empty read if none has arrived.
 const MAX_ROUND_TRIPS_TO_POLL: u32 = 4;
 /// The highest demand. A crash repeats at most this many messages of a shard.
@@ -38,7 +40,7 @@ impl RoundTrip {
     }
 }
 
-/// Counts the messages that a shard's handlers finish in each period.
+/// Counts messages in each period.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Pace {
     period: Duration,
@@ -49,7 +51,8 @@ pub(super) struct Pace {
 
 impl Pace {
     pub(super) fn set_round_trip(&mut self, round_trip: Duration, now: Duration) {
-        self.period = round_trip * ROUND_TRIPS_PER_PERIOD;
+        self.period =
+            if round_trip < MIN_ROUND_TRIP { Duration::ZERO } else { round_trip * ROUND_TRIPS_PER_PERIOD };
         self.advance(now);
     }
 
@@ -59,6 +62,14 @@ impl Pace {
     pub(super) fn count(&mut self, call_time: Duration, now: Duration) {
         self.advance(now);
         self.in_this_period += usize::from(call_time < self.period);
+    }
+
+    /// Counts messages that have needed no call.
+    pub(super) fn add(&mut self, messages: usize, now: Duration) {
+        self.advance(now);
+        if !self.period.is_zero() {
+            self.in_this_period += messages;
+        }
     }
 
     pub(super) fn demand(&self) -> usize {

@@ -65,7 +65,10 @@ pub(crate) struct Shard {
     running_suspect: Option<EntryId>,
     /// The size of recent messages, in bytes. It rises immediately and falls gradually.
     pub(super) message_size: usize,
+    /// The messages that the handlers finish.
     pace: Pace,
+    /// The messages that are read only to get past them, because they wait behind others of their keys.
+    passing: Pace,
     /// Until these times, the next read or fetch is expected to bring a lane more messages.
     expected_until: PerLane<Duration>,
     /// The time of the next search for long calls.
@@ -95,6 +98,7 @@ impl Shard {
             running_suspect: None,
             message_size: INITIAL_MESSAGE_SIZE,
             pace: Pace::default(),
+            passing: Pace::default(),
             expected_until: PerLane::default(),
             search_at: Duration::ZERO,
         }
@@ -121,28 +125,35 @@ impl Shard {
     /// Notes the consumer's [round trip](super::RoundTrip).
     pub(crate) fn set_round_trip(&mut self, round_trip: Duration, now: Duration) {
         self.pace.set_round_trip(round_trip, now);
+        self.passing.set_round_trip(round_trip, now);
         self.resize_window();
     }
 
     /// Returns the [demand](super::pace), as far as the settings and the memory allow it.
-    fn demand(&self) -> usize {
+    fn demand(&self, pace: &Pace) -> usize {
         let max_bytes = self.settings.max_buffer_bytes / MEMORY_PER_GROWN_WINDOW;
         let fitting = max_bytes.min(self.buffer.ledger.window_share()) / self.message_size;
-        self.pace.demand().min(fitting).min(self.settings.max_buffered)
+        pace.demand().min(fitting).min(self.settings.max_buffered)
     }
 
     fn resize_window(&mut self) {
-        self.buffer.ledger.max_window = self.settings.read_ahead.max(self.demand());
+        self.buffer.ledger.max_window = self.settings.read_ahead.max(self.demand(&self.pace));
     }
 
     /// Returns how many messages the shard normally has in flight: `read_ahead`, or the demand if that is higher.
-    pub(crate) fn window(&self) -> usize {
+    pub(super) fn window(&self) -> usize {
         self.buffer.ledger.max_window
     }
 
     /// Returns how many messages a read must bring to meet the demand.
     pub(super) fn demand_per_read(&self) -> usize {
-        if self.buffer.has_unread() { self.demand() / 2 } else { 0 }
+        let demand = self.demand(&self.pace).max(self.demand(&self.passing));
+        if self.buffer.has_unread() { demand / 2 } else { 0 }
+    }
+
+    /// Returns the most messages that any read asks for.
+    pub(crate) fn largest_read(&self) -> usize {
+        self.window().max(self.demand_per_read())
     }
 
     /// Returns how many messages may be read.
@@ -157,7 +168,7 @@ impl Shard {
         let messages = if buffered + read_ahead.div_ceil(2) <= window {
             window - buffered
         } else if has_idle_handlers && acks_keep_up && self.buffer.needs_other_keys() {
-            window.min(max_buffered.saturating_sub(buffered))
+            self.largest_read().min(max_buffered.saturating_sub(buffered))
         } else if acks_keep_up && buffered + window <= max_buffered && self.buffer.may_read_for_batches() {
             window
         } else {
@@ -167,9 +178,13 @@ impl Shard {
     }
 
     /// Buffers the result of a read or claim. `has_unread` says that it stopped before the shard's end.
-    pub(crate) fn finish_read(&mut self, slots: Vec<Slot>, has_unread: bool) {
+    pub(crate) fn finish_read(&mut self, slots: Vec<Slot>, has_unread: bool, now: Duration) {
         self.expected_until[Lane::Fresh] = Duration::ZERO;
+        let messages = slots.len();
+        let ready_before = self.buffer.fresh_keys();
         self.push(slots);
+        let became_ready = self.buffer.fresh_keys().saturating_sub(ready_before);
+        self.passing.add(messages.saturating_sub(became_ready), now);
         self.buffer.set_has_unread(has_unread);
     }
 

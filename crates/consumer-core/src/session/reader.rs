@@ -653,6 +653,7 @@ impl Reader {
 
     /// Buffers messages, and goes on with the work that has found them.
     fn push(&mut self, context: &mut Context<'_>, mut slots: Vec<Slot>, source: Source) {
+        let now = context.now;
         if self.is_searching {
             slots.iter_mut().for_each(|slot| slot.must_park = true);
         }
@@ -668,7 +669,7 @@ impl Reader {
                 self.expects_messages = true;
                 // Deleted messages count too, so that a trimmed backlog is passed quickly.
                 self.grow_batch(context, rows);
-                context.update_shard(|shard| shard.finish_read(slots, true));
+                context.update_shard(|shard| shard.finish_read(slots, true, now));
             }
             Source::Pending { list: List::Sweep, scan, .. } => {
                 self.sweep.finish_page(context, scan);
@@ -682,7 +683,7 @@ impl Reader {
                 self.buffered_up_to = self.last_delivered();
                 slots.iter().for_each(|slot| context.note_read(&slot.entry));
                 let reads_again = has_unread || (self.is_polling && !slots.is_empty());
-                context.update_shard(|shard| shard.finish_read(slots, has_unread));
+                context.update_shard(|shard| shard.finish_read(slots, has_unread, now));
                 if !reads_again && context.now < self.sweep.due_at {
                     self.finish_work(context);
                     self.wait_for_new_messages(context);
@@ -691,9 +692,9 @@ impl Reader {
         }
     }
 
-    /// Raises the read size, up to the shard's window, after a reply with this many messages.
+    /// Raises the read size, up to the shard's limit, after a reply with this many messages.
     fn grow_batch(&mut self, context: &Context<'_>, messages: usize) {
-        self.batch_size = self.batch_size.max(messages * self.growth).min(context.shard().window());
+        self.batch_size = self.batch_size.max(messages * self.growth).min(context.shard().largest_read());
     }
 
     fn wait_for_new_messages(&mut self, context: &mut Context<'_>) {

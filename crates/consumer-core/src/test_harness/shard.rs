@@ -206,6 +206,6 @@ impl Shard {
     fn entry(&self, id: EntryId) -> Entry {
         let mut fields = vec![(self.key_field.unwrap_or(envelope::KEY).into(), self.key(id))];
         fields.extend(self.epoch.map(|epoch| (envelope::EPOCH.into(), epoch.to_string().into_bytes())));
-        Entry::new(String::new(), id, fields)
+        Entry::new(id, &fields)
     }
 }

@@ -353,7 +353,7 @@ impl Fixture {
         let id = message_id(number as u64);
         let mut fields = vec![key];
         fields.extend(self.epoch.map(|epoch| (envelope::EPOCH.into(), epoch.to_string().into_bytes())));
-        let mut entry = Entry::new(id.to_string(), id, fields);
+        let mut entry = Entry::new(id, &fields);
         if self.full_at.is_some() {
             entry.size = 1 << 20;
         }

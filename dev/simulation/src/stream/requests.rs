@@ -97,7 +97,7 @@ impl Streams {
         let key = self.partition_keys.get(&id).map(|key| (envelope::KEY.into(), key.clone()));
         let epoch =
             self.stamps.get(&id).map(|epoch| (envelope::EPOCH.into(), epoch.to_string().into_bytes()));
-        Entry::new(format!("{id}-0"), entry_id(id), key.into_iter().chain(epoch).collect())
+        Entry::new(entry_id(id), &Vec::from_iter(key.into_iter().chain(epoch)))
     }
 
     /// Returns what `read_keys.lua` finds of a message.

@@ -257,7 +257,7 @@ impl Commands {
         let entry = &letter.entry;
         let error: String = letter.error.chars().take(MAX_ERROR_LENGTH).collect();
         let mut fields = Cmd::new();
-        fields.arg(dead_letter::STREAM).arg(&self.shard).arg(dead_letter::ID).arg(&entry.id);
+        fields.arg(dead_letter::STREAM).arg(&self.shard).arg(dead_letter::ID).arg(entry.id());
         fields.arg(dead_letter::DELIVERIES).arg(letter.deliveries);
         fields.arg(dead_letter::GROUP).arg(self.group.consumer_group()).arg(dead_letter::ERROR).arg(error);
         if let Some(key) = entry.key_field_value() {

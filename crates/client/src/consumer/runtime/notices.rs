@@ -53,7 +53,7 @@ fn log_notice(context: &Context, shard: &str, notice: Notice) {
         Notice::Skipped(id) => log!(warn, group, shard, %id, "message skipped by an operator"),
         Notice::SkippingBacklog(entry) => {
             let key = printable_key(&entry);
-            log!(warn, group, shard, key, first_id = %entry.id, "skipping a key's backlog on request");
+            log!(warn, group, shard, key, first_id = %entry.id(), "skipping a key's backlog on request");
         }
         Notice::SkippedBacklog { key, dead_lettered, discarded, is_routine } => {
             let key = key_text(&key);
@@ -65,7 +65,7 @@ fn log_notice(context: &Context, shard: &str, notice: Notice) {
         }
         Notice::CallCancelled(entry) => {
             let key = printable_key(&entry);
-            log!(info, group, shard, key, id = %entry.id, "cancelling a handler on request");
+            log!(info, group, shard, key, id = %entry.id(), "cancelling a handler on request");
         }
         Notice::Unacknowledged { messages, reason } => {
             metrics.unacknowledged(messages);
@@ -81,7 +81,7 @@ fn log_notice(context: &Context, shard: &str, notice: Notice) {
         Notice::RequestFailed(request) => log_failed_request(context, shard, *request),
         Notice::PutBack { entry, reason } => {
             let reason = (context.options.logged_error)(&reason);
-            log!(debug, group, shard, id = entry.id, %reason, "message not handled; it stays pending");
+            log!(debug, group, shard, id = entry.id(), %reason, "message not handled; it stays pending");
         }
         Notice::KeepsDeclining(entry) => {
             failure_log::log(context, Event::LastingDecline, &Line::new(shard, &entry, ""));
@@ -89,13 +89,13 @@ fn log_notice(context: &Context, shard: &str, notice: Notice) {
         Notice::Failed(attempt) => log_failed_attempt(context, shard, &attempt),
         Notice::DeadLettered(entry) => {
             metrics.dead_letter();
-            log!(debug, group, shard, key = printable_key(&entry), id = entry.id, "message dead-lettered");
+            log!(debug, group, shard, key = printable_key(&entry), id = entry.id(), "message dead-lettered");
         }
         Notice::SlowCall { entry, are_all_handlers_taken } => {
             let key = printable_key(&entry);
             let threshold_ms = context.options.core.stalled_after.as_millis();
             let harm = if are_all_handlers_taken { "other keys wait too" } else { "its key is blocked" };
-            log!(warn, group, shard, key, id = %entry.id, threshold_ms, "handler is still running; {harm}");
+            log!(warn, group, shard, key, id = %entry.id(), threshold_ms, "handler is still running; {harm}");
         }
         Notice::HandlersTaken(0) => {
             log!(warn, group, consumer, "no handler asks for messages; all keys wait")
@@ -107,7 +107,7 @@ fn log_notice(context: &Context, shard: &str, notice: Notice) {
         }
         Notice::OverdueCall(entry) => {
             let key = printable_key(&entry);
-            log!(warn, group, shard, key, id = %entry.id, "handler is overdue; its key is blocked until it returns");
+            log!(warn, group, shard, key, id = %entry.id(), "handler is overdue; its key is blocked until it returns");
         }
         Notice::KeysRetained(keys) => log!(info, group, shard, keys, "running handlers keep their keys"),
         Notice::RetainedKeyLost { id, reason, succeeded } => {

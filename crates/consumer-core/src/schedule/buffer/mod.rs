@@ -652,6 +652,11 @@ impl Buffer {
         (room / size).max(usize::from(read_ahead == 0))
     }
 
+    /// Returns the number of fresh keys that are ready.
+    pub(super) fn fresh_keys(&self) -> usize {
+        self.fresh.len()
+    }
+
     /// Returns whether no fresh key is ready, and further reading could find one.
     pub(super) fn needs_other_keys(&self) -> bool {
         self.fresh.is_empty() && self.arrivals.is_empty() && !self.queues.contains_key(&None)

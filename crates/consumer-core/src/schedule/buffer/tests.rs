@@ -178,7 +178,7 @@ fn keys_other_than_a_up_to(epoch: Epoch) -> Watermarks {
 }
 
 fn entry_of(id: &str, fields: Vec<Field>) -> Entry {
-    Entry::new(id.to_owned(), id.parse().unwrap(), fields)
+    Entry::new(id.parse().unwrap(), &fields)
 }
 
 #[test]

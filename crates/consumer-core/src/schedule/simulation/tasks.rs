@@ -142,7 +142,8 @@ impl World {
 
     pub(super) fn finish_read(&mut self, index: usize, numbers: &[Number], has_unread: bool) {
         let slots = self.deliver_to_reader(index, numbers);
-        self.update(index, |shard| shard.finish_read(slots, has_unread));
+        let now = self.now;
+        self.update(index, |shard| shard.finish_read(slots, has_unread, now));
     }
 
     fn deliver_to_reader(&mut self, index: usize, numbers: &[Number]) -> Vec<Slot> {

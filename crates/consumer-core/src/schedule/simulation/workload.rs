@@ -169,7 +169,7 @@ impl Message {
 
     pub(super) fn to_entry(self, number: Number) -> Entry {
         let key_field = self.key.map(|key| (envelope::KEY.into(), key_text(self.tenant, key)));
-        let mut entry = Entry::new(String::new(), self.id(number), Vec::from_iter(key_field));
+        let mut entry = Entry::new(self.id(number), key_field.as_slice());
         entry.size = self.size;
         entry
     }
