@@ -8,7 +8,7 @@ use rsc_protocol::hash::shard_of;
 use rsc_protocol::keys::shard_key;
 use rsc_testkit::{Daemon, Proxy, RedisCluster, RedisServer, Stream, wait_until};
 
-use super::fixture::{NEW, builder, publish, start_redis, stored};
+use super::fixture::{NEW, SINGLE, builder, numbers, publish, start_redis, stored};
 
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(1);
 const COMMAND_TIMEOUT: Duration = Duration::from_millis(500);
@@ -62,6 +62,37 @@ async fn outage_fails_every_shard_at_once_until_it_ends() {
         wait_until("it publishes again", async || publish(&producer, &key_of(1, 3), 2).await.is_ok()).await;
         assert!((0..3).flat_map(|shard| stored(&redis, shard)).all(|(.., number)| number != REJECTED));
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn message_that_times_out_stops_its_key_in_concurrent_calls() {
+    const TIMEOUT: Duration = Duration::from_secs(3);
+    let redis = start_redis();
+    let proxy = Proxy::start(redis.port());
+    let builder = builder(&redis, SINGLE).await.redis(proxy.redis_url());
+    let producer = builder.publish_timeout(TIMEOUT).start().await.unwrap();
+    publish(&producer, "a", 0).await.unwrap();
+    proxy.set_upstream(None);
+    redis.exec(&["CLIENT", "KILL", "TYPE", "normal"]);
+
+    let first = async {
+        let outcome = publish(&producer, "a", 1).await;
+        proxy.set_upstream(Some(redis.port()));
+        outcome
+    };
+    let second = async {
+        tokio::time::sleep(TIMEOUT / 2).await;
+        publish(&producer, "a", 2).await
+    };
+    let (first, second) = tokio::join!(first, second);
+
+    assert!(first.unwrap_err().is_retryable());
+    let second = second.unwrap_err();
+    assert!(second.is_retryable() && !second.may_be_published(), "{second}");
+    for number in [1, 2] {
+        wait_until("the retry succeeds", async || publish(&producer, "a", number).await.is_ok()).await;
+    }
+    assert_eq!(numbers(&redis), [0, 1, 2]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -48,6 +48,7 @@ mod circuit_breaker;
 mod command;
 mod error;
 mod factory;
+mod failed_keys;
 mod health;
 mod message;
 mod metrics;

@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use super::error::PublishError;
+use super::failed_keys::CallNumber;
 use super::message::Message;
 use super::publish::{Call, Outcome, SharedMarking};
 
@@ -23,6 +24,10 @@ impl OpenCall {
         let remaining = call.messages.len();
         let outcomes = call.messages.iter().map(|_| Err(PublishError::Closed)).collect();
         OpenCall { call, outcomes, remaining, first_failures: HashMap::new() }
+    }
+
+    pub(super) fn number(&self) -> CallNumber {
+        self.call.number
     }
 
     pub(super) fn messages(&self) -> &Arc<Vec<Message>> {

@@ -1,6 +1,7 @@
 //! The caller's side of a publish: submits messages to the sender task and awaits their outcomes.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -10,6 +11,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
 use super::error::PublishError;
+use super::failed_keys::CallNumber;
 use super::message::{Message, Published};
 use super::shared::{Input, Shared};
 
@@ -24,6 +26,7 @@ pub(super) type SharedMarking = Arc<Mutex<Marking>>;
 
 /// One call of `publish` or `publish_batch`.
 pub(super) struct Call {
+    pub(super) number: CallNumber,
     /// Shared with the batches in flight.
     pub(super) messages: Arc<Vec<Message>>,
     pub(super) marking: Option<SharedMarking>,
@@ -40,7 +43,8 @@ pub(super) async fn publish(
     let started = Instant::now();
     let count = messages.len();
     let (reply, outcomes) = oneshot::channel();
-    let call = Call { messages: Arc::new(messages), marking, reply };
+    let number = CallNumber(shared.next_call.fetch_add(1, Ordering::Relaxed));
+    let call = Call { number, messages: Arc::new(messages), marking, reply };
     let outcomes = if shared.inbox.send(Input::Publish(call)).is_err() {
         vec![Err(shared.closed_error()); count]
     } else if let Ok(Ok(outcomes)) = timeout_at(started + shared.max_call_time + SENDER_GRACE, outcomes).await

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::stream::FuturesUnordered;
@@ -19,6 +20,7 @@ use super::batch::{Reply, Request, Stop};
 use super::circuit_breaker::CircuitBreakers;
 use super::command::check_message;
 use super::error::PublishError;
+use super::failed_keys::{CallNumber, FailedKeys};
 use super::open_call::OpenCall;
 use super::publish::{Call, Outcome};
 use super::receipt::{Receipt, Receipts};
@@ -52,6 +54,7 @@ pub(super) async fn run(
         receipts: Receipts::new(),
         calls: BTreeMap::new(),
         next_publish_id: 0,
+        failed_keys: FailedKeys::default(),
         errors: HashMap::new(),
         events: Vec::new(),
         requests: Vec::new(),
@@ -117,6 +120,7 @@ pub(super) async fn run(
                 Input::Close => inbox.close(),
             }
         }
+        sender.forget_failures();
         sender.events.push(if is_open { ProducerEvent::Publish(submissions) } else { ProducerEvent::Close });
         let wakes_in = sender.apply_events();
         if has_response {
@@ -149,6 +153,7 @@ struct Sender<'a> {
     /// Keyed by the publish ID of the first message. The others have consecutive IDs.
     calls: BTreeMap<u64, OpenCall>,
     next_publish_id: u64,
+    failed_keys: FailedKeys,
     /// The error of each shard that is waiting for a retry, or whose fence could not be raised.
     errors: HashMap<u32, PublishError>,
     /// The events that the state machine has not seen yet.
@@ -187,12 +192,25 @@ impl Sender<'_> {
     /// Records a message's outcome, and completes its call if it was the last one.
     fn finish(&mut self, publish_id: u64, outcome: Outcome) {
         let Some((&first_id, open)) = self.calls.range_mut(..=publish_id).next_back() else { return };
-        open.finish((publish_id - first_id) as usize, outcome);
+        let index = (publish_id - first_id) as usize;
+        if let Err(error) = &outcome
+            && !open.is_cancelled()
+        {
+            let next_call = CallNumber(self.shared.next_call.load(Ordering::Relaxed));
+            self.failed_keys.record(&open.messages()[index].key, publish_id, error, next_call);
+        }
+        open.finish(index, outcome);
         if open.is_complete()
             && let Some(complete) = self.calls.remove(&first_id)
         {
             complete.reply();
         }
+    }
+
+    /// Forgets the failures that can stop no open call. The inbox must have been read.
+    fn forget_failures(&mut self) {
+        let oldest_open = self.calls.values().next().map(OpenCall::number);
+        self.failed_keys.forget_before(oldest_open.unwrap_or(CallNumber(u64::MAX)));
     }
 
     /// Executes the actions for `events`, and returns the time until the next tick.
@@ -218,9 +236,16 @@ impl Sender<'_> {
         for &publish_id in &batch.publish_ids {
             let Some((first_id, open)) = self.calls.range(..=publish_id).next_back() else { continue };
             let index = (publish_id - first_id) as usize;
-            if open.is_cancelled() {
-                self.finish(publish_id, Err(PublishError::Closed));
-            } else if let Err(error) = request.add(publish_id, open, index) {
+            let added = if open.is_cancelled() {
+                Err(PublishError::Closed)
+            } else {
+                let key = &open.messages()[index].key;
+                let checked = open.check_order(index);
+                checked
+                    .and_then(|()| self.failed_keys.check(key, publish_id, open.number()))
+                    .and_then(|()| request.add(publish_id, open, index))
+            };
+            if let Err(error) = added {
                 self.finish(publish_id, Err(error));
             }
         }

@@ -1,7 +1,7 @@
 //! State shared by the producer's handles, its sender task and its refresh thread.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -47,6 +47,8 @@ pub(super) struct Shared {
     pub(super) max_call_time: Duration,
     /// Whether an unavailable receipt has been logged.
     pub(super) receipt_warned: AtomicBool,
+    /// The [number](super::failed_keys::CallNumber) of the next call.
+    pub(super) next_call: AtomicU64,
     /// The order in this channel is the submission order.
     pub(super) inbox: mpsc::UnboundedSender<Input>,
     /// Never held during I/O.
@@ -92,6 +94,7 @@ impl Shared {
             max_batch_time,
             max_call_time: settings.publish_timeout + max_batch_time,
             receipt_warned: AtomicBool::new(false),
+            next_call: AtomicU64::new(0),
             inbox,
             state: Mutex::new(State {
                 machine: ProducerState::new(settings),

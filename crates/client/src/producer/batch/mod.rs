@@ -170,9 +170,8 @@ impl<'a> Request<'a> {
     /// Adds the message at `index` of a call.
     ///
     /// # Errors
-    /// Fails if the message follows a failed one with its key, or its outbox has no number for this batch.
+    /// Fails if the message's outbox has no number for this batch.
     pub(super) fn add(&mut self, publish_id: u64, call: &OpenCall, index: usize) -> Result<(), PublishError> {
-        call.check_order(index)?;
         if let Some(marking) = call.marking()
             && self.target.marker.is_none()
         {
