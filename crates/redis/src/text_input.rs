@@ -157,7 +157,8 @@ pub fn lines<'a>(
     }
 }
 
-struct Lines<'a> {
+/// The iterator of [`lines`], for a caller that changes the limit.
+pub struct Lines<'a> {
     input: BufReader<Box<dyn Read + 'a>>,
     is_utf16: bool,
     max_line_bytes: usize,
@@ -165,7 +166,11 @@ struct Lines<'a> {
 }
 
 impl<'a> Lines<'a> {
-    fn new(mut input: impl Read + 'a, max_line_bytes: usize) -> io::Result<Self> {
+    /// Starts to read `input`.
+    ///
+    /// # Errors
+    /// Fails if its first bytes are unreadable.
+    pub fn new(mut input: impl Read + 'a, max_line_bytes: usize) -> io::Result<Self> {
         let mut start = Vec::new();
         input.by_ref().take(BYTE_ORDER_MARK.len() as u64).read_to_end(&mut start)?;
         let is_utf16 = Encoding::for_bom(&start).is_some_and(|(encoding, _)| encoding != UTF_8);
@@ -181,6 +186,11 @@ impl<'a> Lines<'a> {
             max_line_bytes,
             lines_read: 0,
         })
+    }
+
+    /// Sets the limit for the following lines.
+    pub fn set_max_line_bytes(&mut self, bytes: usize) {
+        self.max_line_bytes = bytes;
     }
 
     fn read_line(&mut self) -> io::Result<Option<Line>> {

@@ -13,6 +13,8 @@ use thiserror::Error;
 const FORMAT: &str = "rsc-backup";
 /// The format version that is written, and the highest that can be read.
 const VERSION: u64 = 1;
+/// A header has about 150 bytes. The limit keeps a wrong file of one long line out of memory.
+const MAX_HEADER_BYTES: usize = 64 << 10;
 /// A line holds one group with its history.
 const MAX_LINE_BYTES: usize = 256 << 20;
 
@@ -182,14 +184,17 @@ pub(super) enum Entry {
 impl BackupFile {
     /// Reads a backup, without its blank lines. Any other file is refused after its first line.
     pub(super) fn read(input: impl Read) -> Result<Self, FileError> {
-        let mut lines = text_input::lines(input, MAX_LINE_BYTES)
-            .filter(|line| !line.as_ref().is_ok_and(text_input::Line::is_blank))
-            .map(|line| line.and_then(|line| Ok((line.number, line.text()?.to_owned()))));
-        let Some((_, first)) = lines.next().transpose()? else {
+        let text_of = |line: io::Result<text_input::Line>| match line {
+            Ok(line) if line.is_blank() => None,
+            line => Some(line.and_then(|line| Ok((line.number, line.text()?.to_owned())))),
+        };
+        let mut lines = text_input::Lines::new(input, MAX_HEADER_BYTES)?;
+        let Some((_, first)) = lines.find_map(text_of).transpose()? else {
             return Err(FileError::NotABackup("it is empty".to_owned()));
         };
         let header = header(&first)?;
-        let mut lines = lines.collect::<io::Result<Vec<_>>>()?;
+        lines.set_max_line_bytes(MAX_LINE_BYTES);
+        let mut lines = lines.filter_map(text_of).collect::<io::Result<Vec<_>>>()?;
         let Some((_, last)) = lines.pop() else {
             return Err(FileError::Incomplete("it ends after its first line".to_owned()));
         };
@@ -294,6 +299,17 @@ mod tests {
     fn reads_a_file_that_an_editor_has_saved() {
         let saved = format!("\u{feff}{}", written().replace('\n', "\r\n\r\n"));
         assert_eq!(BackupFile::read(saved.as_bytes()).unwrap().entries().count(), 2);
+    }
+
+    #[test]
+    fn reads_little_of_a_wrong_file_and_long_lines_after_a_header() {
+        let mut endless_line = io::repeat(b'x').take(MAX_LINE_BYTES as u64);
+        let error = BackupFile::read(&mut endless_line).unwrap_err();
+        assert_eq!(error.to_string(), "line 1: longer than 64 KiB");
+        assert!(MAX_LINE_BYTES as u64 - endless_line.limit() < 1 << 20);
+
+        let padded = written().replacen("\n", &format!("\n{}", " ".repeat(2 * MAX_HEADER_BYTES)), 1);
+        assert_eq!(BackupFile::read(padded.as_bytes()).unwrap().entries().count(), 2);
     }
 
     #[test]
