@@ -90,6 +90,8 @@ async fn reads_messages_from_stdin() {
     assert!(stderr.contains("line 2: no tab") && stderr.contains("published 1 message in"), "{stderr}");
     assert!(stderr.contains("the remaining input was not published"), "{stderr}");
     assert_eq!(stored_messages(&fixture, "data").await.len(), 5);
+    let (code, stderr) = run(&fixture, &[], b"\"six\"\t\"x\"\n");
+    assert!(code == 1 && stderr.contains("line 1: the key is in quotes"), "{stderr}");
     let (code, stderr) = run(&fixture, &[], b"six\t{amount: 12}\n");
     assert!(code == 1 && stderr.contains("line 1: the value starts with {"), "{stderr}");
     // With its other fields, a message has 39 bytes more than its key and value.

@@ -61,6 +61,8 @@ pub(crate) enum InputError {
     TooLarge { number: u64, size: usize, max: usize },
     #[error("line {number}: no tab between key and value in {excerpt:?} ({length} bytes)")]
     NoTab { number: u64, excerpt: String, length: usize },
+    #[error("line {number}: the key is in quotes, which would become part of it; export it without them")]
+    QuotedKey { number: u64 },
     #[error("line {number}: the value starts with {prefix} but is not valid JSON: {cause}")]
     InvalidJson { number: u64, prefix: &'static str, cause: serde_json::Error },
 }
@@ -202,8 +204,12 @@ fn parse_line(line: &Line) -> Result<Input, InputError> {
         let excerpt = first_chars(line.text()?, MAX_EXCERPT_CHARS).to_owned();
         return Err(InputError::NoTab { number, excerpt, length: line.bytes.len() });
     };
+    let key = &line.bytes[..tab];
+    if let [b'"', .., b'"'] = key {
+        return Err(InputError::QuotedKey { number });
+    }
     let data = to_json(line.text_from(tab + 1)?, number)?;
-    Ok(Input { key: line.bytes[..tab].to_vec(), data, line: Some(number) })
+    Ok(Input { key: key.to_vec(), data, line: Some(number) })
 }
 
 /// Turns text that is not a JSON document into a JSON string.
