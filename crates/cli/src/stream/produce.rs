@@ -36,7 +36,7 @@ use super::window::{Load, Window};
 /// line stops the command, which reports the lines that it has published.
 ///
 /// A message is sent again if its reply is lost, but never published twice. Failed messages are
-/// reported. Later messages with the same key fail too if they were already in flight.
+/// reported. Later messages with the same key can fail too, if they were already waiting.
 /// SIGTERM or SIGINT finishes the messages in flight and exits; a second signal exits immediately.
 /// SIGHUP is ignored unless it runs on a terminal.
 ///

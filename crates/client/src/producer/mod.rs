@@ -153,8 +153,9 @@ impl Producer {
     /// Publishes several messages, and returns their results in order.
     ///
     /// The call is not atomic. Once a message has failed, even with an unknown outcome, the later ones with
-    /// its key are not sent, and fail with [`PublishError::EarlierFailed`]. Other keys go on. All messages
-    /// must be sent within the publish timeout.
+    /// its key are not sent, and fail with [`PublishError::EarlierFailed`]. Other keys go on. A retryable
+    /// failure also stops that key's unsent messages in concurrent calls. All messages must be sent within the
+    /// publish timeout.
     pub async fn publish_batch(&self, messages: Vec<Message>) -> Vec<Result<Published, PublishError>> {
         publish::publish(&self.0.shared, messages, None).await
     }

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use super::error::PublishError;
-use super::failed_keys::CallNumber;
+use super::failed_keys::{CallNumber, Place};
 use super::message::Message;
 use super::publish::{Call, Outcome, SharedMarking};
 
@@ -28,6 +28,10 @@ impl OpenCall {
 
     pub(super) fn number(&self) -> CallNumber {
         self.call.number
+    }
+
+    pub(super) fn place_of(&self, index: usize, publish_id: u64) -> Place<'_> {
+        Place { key: &self.call.messages[index].key, publish_id, call: self.call.number }
     }
 
     pub(super) fn messages(&self) -> &Arc<Vec<Message>> {

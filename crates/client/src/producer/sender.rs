@@ -197,7 +197,7 @@ impl Sender<'_> {
             && !open.is_cancelled()
         {
             let next_call = CallNumber(self.shared.next_call.load(Ordering::Relaxed));
-            self.failed_keys.record(&open.messages()[index].key, publish_id, error, next_call);
+            self.failed_keys.record(open.place_of(index, publish_id), error, next_call);
         }
         open.finish(index, outcome);
         if open.is_complete()
@@ -239,10 +239,8 @@ impl Sender<'_> {
             let added = if open.is_cancelled() {
                 Err(PublishError::Closed)
             } else {
-                let key = &open.messages()[index].key;
-                let checked = open.check_order(index);
-                checked
-                    .and_then(|()| self.failed_keys.check(key, publish_id, open.number()))
+                open.check_order(index)
+                    .and_then(|()| self.failed_keys.check(open.place_of(index, publish_id)))
                     .and_then(|()| request.add(publish_id, open, index))
             };
             if let Err(error) = added {
