@@ -97,6 +97,7 @@ type RedisSettings struct {
 type plainRedisSettings RedisSettings
 
 // MarshalJSON hides the password, the secrets in URLs, and a key that was given in place of its file.
+// The result is for logs, and cannot be read back. Do not embed the type, or it replaces your own JSON.
 func (r RedisSettings) MarshalJSON() ([]byte, error) { return jsonv1.Marshal(r.redacted()) }
 
 // String hides the same secrets as [RedisSettings.MarshalJSON].

@@ -641,6 +641,9 @@ def fail(batch: _native.Batch, error: BaseException | str) -> None:
 
 
 def _is_repeated_failure(event: _bridge.Event) -> bool:
-    """A retry is logged as an error if its failure is new, and otherwise at a lower level."""
+    """A retry is logged as an error if its failure is new, and otherwise as a warning.
+
+    The rate limit lowers either to the debug level, where the traceback is wanted.
+    """
     _, level, fields = event
-    return level < logging.ERROR and "retry_in_ms" in dict(fields)
+    return level == logging.WARNING and "retry_in_ms" in dict(fields)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from typing import TYPE_CHECKING
 
 from . import _native
@@ -36,6 +37,7 @@ METRICS_COLLECTOR = MetricsCollector()
 """Is registered in `prometheus_client.REGISTRY`, and can be added to other registries."""
 
 
+@functools.cache
 def register() -> None:
     try:
         from prometheus_client import REGISTRY
