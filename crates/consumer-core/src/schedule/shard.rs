@@ -163,12 +163,16 @@ impl Shard {
         let buffered =
             self.in_flight().saturating_sub(self.progress.running + self.buffer.ledger.window_messages());
         let acks_keep_up = self.finished.len() <= window / 2;
+        let looks_for_keys = has_idle_handlers && acks_keep_up && self.buffer.needs_other_keys();
+        let spare = max_buffered.saturating_sub(buffered);
         // Wait until half a batch is free, to keep reads large. Read past it only to find other
         // keys for idle handlers, or the later messages of batches per key.
         let messages = if buffered + read_ahead.div_ceil(2) <= window {
-            window - buffered
-        } else if has_idle_handlers && acks_keep_up && self.buffer.needs_other_keys() {
-            self.largest_read().min(max_buffered.saturating_sub(buffered))
+            // Parked messages take no room, so the window is free while a burst is being passed.
+            let to_pass = if looks_for_keys { self.demand(&self.passing) / 2 } else { 0 };
+            (window - buffered).max(to_pass.min(spare))
+        } else if looks_for_keys {
+            self.largest_read().min(spare)
         } else if acks_keep_up && buffered + window <= max_buffered && self.buffer.may_read_for_batches() {
             window
         } else {

@@ -93,15 +93,18 @@ fn window_does_not_grow_for_slow_batches_that_end_together() {
 
 #[test]
 fn reader_passes_a_burst_of_a_slow_key_in_large_reads() {
-    let burst = std::iter::repeat_n(Message::healthy(KEY, SECOND), 30_000);
-    let mut service =
-        Service::start(Options::default(), burst.chain([Message::healthy(OTHER_KEY, FAST_CALL)]));
-    service.round_trip = FAR;
-    let behind_burst = service.number_of_key(OTHER_KEY);
-    service.run_until(|service| !service.starts[behind_burst].is_empty());
-    // Reads of 128 would need 235 round trips.
-    assert!(service.now < 100 * FAR, "{:?}", service.now);
-    assert!(service.shards[0].largest_plain_read <= 128);
+    // The burst is parked after the first call, or stays in memory during it.
+    for call_time in [5 * MILLISECOND, SECOND] {
+        let burst = std::iter::repeat_n(Message::healthy(KEY, call_time), 30_000);
+        let mut service =
+            Service::start(Options::default(), burst.chain([Message::healthy(OTHER_KEY, FAST_CALL)]));
+        service.round_trip = FAR;
+        let behind_burst = service.number_of_key(OTHER_KEY);
+        service.run_until(|service| !service.starts[behind_burst].is_empty());
+        // Reads of 128 would need 235 round trips.
+        assert!(service.now < 100 * FAR, "{call_time:?}: {:?}", service.now);
+        assert!(service.shards[0].largest_plain_read <= 128);
+    }
 }
 
 /// Returns the mean wait for a handler, in round trips, of messages that are published `gap` apart.
