@@ -113,7 +113,8 @@ pub enum PublishError {
         /// The underlying error.
         cause: Box<RedisClientError>,
     },
-    /// An earlier message with the same key has failed, in this call or in a concurrent one. This one is retryable if that one is.
+    /// An earlier message with the same key has failed, in this call or in a concurrent one. This one
+    /// is retryable if that one is.
     #[error("message not published: an earlier message with its key failed ({cause})")]
     EarlierFailed {
         /// The error of the earlier message.
