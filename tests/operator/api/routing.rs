@@ -114,6 +114,31 @@ async fn fails_for_corrupt_or_missing_metadata() {
 }
 
 #[tokio::test]
+async fn stream_without_groups_keeps_its_shard_count() {
+    let redis = RedisServer::start();
+    let daemon = Daemon::redis(&redis).start();
+    let api = daemon.api();
+    let path = group_path(Stream::create(&api, "orders", 5, &["billing"]).await.group());
+    let delete =
+        async || api.delete(&path, &json!({"requestedBy": "test", "reason": "over"})).await.success();
+    let create = async |count: Option<u32>| {
+        api.post(&path, &json!({"requestedBy": "test", "initialShardCount": count})).await
+    };
+    redis.exec(&["XADD", "orders:4", "1-1", "data", "1"]);
+    delete().await;
+
+    let message = create(Some(3)).await.expect_error(ErrorCode::ShardCountMismatch);
+    assert!(message.contains("has 5 shards with unhandled messages"), "{message}");
+    assert_eq!(create(None).await.success()["shardCount"], 5);
+
+    delete().await;
+    redis.exec(&["XREADGROUP", "GROUP", "billing", "reader", "STREAMS", "orders:4", ">"]);
+    create(Some(3)).await.expect_error(ErrorCode::ShardCountMismatch);
+    redis.exec(&["XACK", "orders:4", "billing", "1-1"]);
+    assert_eq!(create(Some(3)).await.success()["shardCount"], 3);
+}
+
+#[tokio::test]
 async fn both_routes_work_until_last_group_is_deleted() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).start();

@@ -27,7 +27,7 @@ use rsc_store::{MutexToken, ReadResult, StoreError, StreamSettings, report_progr
 
 use super::controls::check_limits;
 use super::reserve::{self, Reservation, Template};
-use super::{GroupAdmin, default_retention, durability, seek_plan};
+use super::{GroupAdmin, default_retention, durability, former_count, seek_plan};
 use crate::admin::validate::check_request;
 use crate::health::blocked;
 use crate::metrics;
@@ -197,13 +197,10 @@ async fn create_locked(admin: &GroupAdmin, plan: &CreatePlan, stream_token: Mute
         let message = format!("stream {} cannot gain a group while {phase}", plan.prefix);
         CoordinatorError::new(ErrorCode::ActiveMigrationExists, message).with_retry_hint()
     })?;
-    let shard_count = others.first().map(|group| group.shard_count).or(plan.shard_count);
-    let shard_count = shard_count.unwrap_or(admin.storage.settings.default_shard_count);
-    if others.is_empty()
-        && let Some(first_group) = plan.groups.first()
-    {
-        Box::pin(durability::ensure_durable(&admin.storage, first_group, shard_count)).await?;
-    }
+    let shard_count = match others.first() {
+        Some(other) => other.shard_count,
+        None => Box::pin(check_first_groups(&admin.storage, plan)).await?,
+    };
     let is_new_stream = async {
         let has_no_settings = stored.as_ref().is_none_or(|stored| stored.only_pending);
         Ok::<_, CoordinatorError>(
@@ -251,6 +248,14 @@ async fn create_locked(admin: &GroupAdmin, plan: &CreatePlan, stream_token: Mute
         }
     };
     Ok(Created { groups: activate_all(admin, plan, reservations).await?, are_first_groups, retention })
+}
+
+/// Checks that a stream without groups may get those of `plan`, and returns their shard count.
+async fn check_first_groups(storage: &Storage, plan: &CreatePlan) -> Result<u32> {
+    let group = plan.groups.first().ok_or_else(CoordinatorError::internal)?;
+    let shard_count = former_count::shard_count_of_first(storage, group, plan.shard_count).await?;
+    durability::ensure_durable(storage, group, shard_count).await?;
+    Ok(shard_count)
 }
 
 /// Checks only the names that `plan` adds, so that an existing stream with any name can gain a group.

@@ -40,7 +40,7 @@ pub(super) async fn existing_shards(
     existing.await.map_err(|cause| lookup_error(storage, group, &cause))
 }
 
-fn lookup_error(storage: &Storage, group: &GroupKey, cause: &StoreError) -> CoordinatorError {
+pub(super) fn lookup_error(storage: &Storage, group: &GroupKey, cause: &StoreError) -> CoordinatorError {
     if cause.is_permission_denied() {
         denied(storage, group, cause)
     } else {

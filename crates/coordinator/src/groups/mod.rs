@@ -4,6 +4,7 @@ pub(crate) mod controls;
 mod create;
 mod default_retention;
 pub(crate) mod durability;
+mod former_count;
 mod give_up_order;
 mod reserve;
 mod seek_plan;
@@ -37,6 +38,7 @@ use crate::health::{Health, blocked};
 use crate::monitoring::lag::sampler::Sampler;
 use crate::query::streams::StreamReader;
 use crate::stream::groups::load_group;
+use crate::stream::groups::load_stream_groups;
 use crate::stream::stream_lock::StreamLocks;
 use crate::stream::{history, positions};
 
@@ -104,6 +106,21 @@ impl GroupAdmin {
         let created = groups.first().ok_or_else(CoordinatorError::internal)?;
         let confirm_with = confirm_start(dry_run, start_position);
         Ok(GroupResponse { dry_run, warnings, retention, start_position, confirm_with, ..created.response() })
+    }
+
+    /// Returns whether a stream has a group, or a first shard that its groups have left behind.
+    ///
+    /// # Errors
+    /// `REDIS_UNAVAILABLE`, or the error of a group whose metadata is missing or corrupt.
+    pub async fn has_stream(&self, prefix: &str) -> Result<bool> {
+        if let Some(messages) = self.storage.store.message_store() {
+            let first = messages.existing_streams(prefix, 0..1).await;
+            let failed = |error| CoordinatorError::store_logged(&error, "look for existing shards", prefix);
+            if !first.map_err(failed)?.is_empty() {
+                return Ok(true);
+            }
+        }
+        Ok(!load_stream_groups(&self.catalog, prefix).await?.is_empty())
     }
 
     async fn resolve_start(

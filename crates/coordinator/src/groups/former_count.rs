@@ -1,0 +1,54 @@
+//! Keeps the shard count of a stream whose last group was deleted (protocol: "Group lifecycle").
+//!
+//! Another count would route each key to another shard, without the plan and the migration of a resize.
+
+use rsc_actors::error::{CoordinatorError, Result};
+use rsc_actors::storage::Storage;
+use rsc_group_core::ShardSet;
+use rsc_protocol::{ErrorCode, GroupKey, pluralize};
+use rsc_store::{ShardView, StreamView};
+
+use super::default_retention::lookup_error;
+
+/// Returns the shard count for `group`, which is the first of its stream.
+///
+/// # Errors
+/// `SHARD_COUNT_MISMATCH` if `requested` differs from the count of a stream that has unhandled messages.
+pub(super) async fn shard_count_of_first(
+    storage: &Storage,
+    group: &GroupKey,
+    requested: Option<u32>,
+) -> Result<u32> {
+    let of_new_stream = requested.unwrap_or(storage.settings.default_shard_count);
+    let Some(messages) = storage.store.message_store() else { return Ok(of_new_stream) };
+    let prefix = group.stream_prefix();
+    let failed = |cause| lookup_error(storage, group, &cause);
+    // Every layout raises the fence of shard 0. Producers can write it, so its count is checked.
+    let fences = messages.fences(prefix, &ShardSet::from(0..1), None, None).await.map_err(failed)?;
+    let former = fences.get(&0).and_then(|fence| fence.layout).map(|layout| layout.shard_count);
+    let is_other =
+        |count: &u32| *count != of_new_stream && (1..=storage.settings.max_shard_count).contains(count);
+    let Some(former) = former.filter(is_other) else { return Ok(of_new_stream) };
+
+    let shards = messages.existing_streams(prefix, 0..former).await.map_err(failed)?;
+    if shards.is_empty() {
+        return Ok(of_new_stream);
+    }
+    let Some(requested) = requested else { return Ok(former) };
+    let views = messages.shard_views(prefix, "", &shards, &ShardSet::new()).await.map_err(failed)?;
+    if !views.values().any(|view| matches!(view, ShardView::Stream(shard) if has_unhandled(shard))) {
+        return Ok(requested);
+    }
+    let message = format!(
+        "stream {prefix} has {} with unhandled messages, but initialShardCount is {requested}",
+        pluralize(former, "shard")
+    );
+    Err(CoordinatorError::new(ErrorCode::ShardCountMismatch, message)
+        .with_hint("omit initialShardCount to use the stream's count, and then use rsc scale"))
+}
+
+/// Without a Redis consumer group, the new group starts at the first message.
+fn has_unhandled(shard: &StreamView) -> bool {
+    let Some(last_id) = shard.last_id else { return false };
+    shard.groups.is_empty() || shard.groups.iter().any(|group| group.pending > 0 || group.cursor < last_id)
+}
