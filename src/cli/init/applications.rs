@@ -255,7 +255,8 @@ impl ExistingDeployment {
 
         let mut lines = vec![heading];
         lines.extend(super::describe(&changes));
-        lines.push("\ncoordinators reload rsc.toml; copy it to those that use another file".to_owned());
+        let reload = "coordinators reload rsc.toml within 5 s, and only then accept a new login";
+        lines.push(format!("\n{reload}; copy it to those that use another file"));
         match servers {
             Ok(servers) => {
                 let redis = self.keeping_redis_config_private(|| runtime.block_on(servers.apply(change)));
