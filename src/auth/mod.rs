@@ -260,6 +260,14 @@ impl Authenticator {
         Arc::new(User { password, roles: roles.to_vec(), streams, group, credential: credential.into() })
     }
 
+    /// Returns a user who may not use `stream` but whose Redis user would reach it, with the stream that allows that.
+    pub(crate) fn find_leak<'a>(&self, stream: &'a str) -> Option<(String, &'a str)> {
+        let users = self.users.as_ref()?.read();
+        users
+            .iter()
+            .find_map(|(name, user)| user.streams.leak_of(stream).map(|shorter| (name.clone(), shorter)))
+    }
+
     pub(crate) fn has_configured_users(&self) -> bool {
         self.has_configured_users.load(Ordering::Relaxed)
     }

@@ -29,6 +29,13 @@ impl Streams {
         !self.is_limited() || possible_streams(&group.hash_tag()).all(|stream| self.allows(stream))
     }
 
+    /// Returns an allowed stream whose Redis user reaches the keys of `stream`, although that one is forbidden.
+    ///
+    /// The Redis user of `a` has the pattern `a:*`, which also matches the shards of `a:b`.
+    pub(super) fn leak_of<'a>(&self, stream: &'a str) -> Option<&'a str> {
+        possible_streams(stream).find(|shorter| self.allows(shorter)).filter(|_| !self.allows(stream))
+    }
+
     /// Returns a forbidden stream whose keys the new `group` would occupy, if any.
     ///
     /// The keys of `a` + `b:c` are reserved for the longer stream `a:b`, so that stream names can
@@ -58,5 +65,16 @@ mod tests {
         for name in ["Orders", "orders2", "my-orders", "orders:0", "shop", "eu-", "eu-12", "x", "*", ""] {
             assert!(!streams.allows(name), "{name}");
         }
+    }
+
+    #[test]
+    fn only_a_forbidden_name_below_an_allowed_one_leaks() {
+        let streams = Streams::new(Some(&["orders", "a:b", "both", "both:eu", "all*"].map(str::to_owned)));
+        assert_eq!(streams.leak_of("orders:eu"), Some("orders"));
+        assert_eq!(streams.leak_of("a:b:c:d"), Some("a:b"));
+        for name in ["orders", "orders-eu", "a", "a:c", "both:eu", "all:eu", "other:orders"] {
+            assert_eq!(streams.leak_of(name), None, "{name}");
+        }
+        assert_eq!(Streams::default().leak_of("orders:eu"), None);
     }
 }

@@ -29,6 +29,7 @@ pub(crate) async fn create_stream(
     for group in names.iter().filter_map(|name| GroupKey::new(&stream_prefix, name).ok()) {
         check_new_group(&group, &streams)?;
     }
+    check_no_leak(&state, &stream_prefix, &streams).await?;
     let created = state.coordinator.groups().create_stream(&stream_prefix, request).await;
     let response = created.map_err(|error| creation_error(error, &streams))?;
     if response.dry_run {
@@ -47,6 +48,7 @@ pub(crate) async fn create(
 ) -> Result<HttpResponse, ApiError> {
     let streams = streams_of(&http);
     check_new_group(&group, &streams)?;
+    check_no_leak(&state, group.stream_prefix(), &streams).await?;
     let created = state.coordinator.groups().create(&group, request).await;
     let response = created.map_err(|error| creation_error(error, &streams))?;
     if response.dry_run {
@@ -54,6 +56,22 @@ pub(crate) async fn create(
     }
     record_change(&http, (), &response);
     Ok(json_response(HttpResponse::Created(), &response))
+}
+
+/// Refuses a new stream that the Redis user of another stream could read and write.
+async fn check_no_leak(state: &AppState, stream: &str, caller: &Streams) -> Result<(), ApiError> {
+    let Some((user, shorter)) = state.auth.find_leak(stream) else { return Ok(()) };
+    if state.coordinator.groups().has_stream(stream).await? {
+        return Ok(());
+    }
+    // A limited caller must not learn the names of other users.
+    let user = if caller.is_limited() { "a user".to_owned() } else { format!("the user {user}") };
+    let message = format!(
+        "stream {stream} would share its Redis keys with {shorter}, and {user} may use only {shorter}"
+    );
+    let hint =
+        format!("choose a name that does not begin with \"{shorter}:\", or give that user both streams");
+    Err(CoordinatorError::invalid(message).with_hint(hint).into())
 }
 
 fn creation_error(error: CoordinatorError, streams: &Streams) -> ApiError {

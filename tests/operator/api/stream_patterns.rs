@@ -28,6 +28,17 @@ impl Fixture {
         fixture
     }
 
+    /// Like [`Self::new`], with groups that are older than the users.
+    async fn with_older(groups: &[(&str, &str)]) -> Self {
+        let redis = RedisServer::start();
+        let open_daemon = Daemon::redis(&redis).start();
+        for (stream, group) in groups {
+            open_daemon.api().create_group(&GroupKey::new(*stream, *group).unwrap(), 1).await;
+        }
+        drop(open_daemon);
+        Fixture { daemon: Daemon::redis(&redis).secure(USERS).start(), redis }
+    }
+
     async fn send(&self, user: &str, method: Method, path: &str, body: Option<Value>) -> Response {
         let api = self.daemon.api();
         let request = api.request(method, path).basic_auth(user, Some("pw"));
@@ -160,8 +171,22 @@ async fn pages_audit_log_of_own_streams() {
 }
 
 #[tokio::test]
+async fn new_stream_is_refused_if_the_redis_user_of_another_would_reach_it() {
+    let fixture = Fixture::with_older(&[("a:old", "g")]).await;
+    let message = fixture.create("root", "a:new", "g").await.expect_error(ErrorCode::InvalidRequest);
+    assert!(message.contains("the user shop may use only a"), "{message}");
+    let body = json!({"requestedBy": "t", "dryRun": true});
+    let plan = fixture.send("root", Method::POST, "/coord/v1/streams/a:new", Some(body)).await;
+    plan.expect_error(ErrorCode::InvalidRequest);
+
+    for stream in ["a:old", "orders:eu", "other:eu"] {
+        fixture.create("root", stream, "second").await.success();
+    }
+}
+
+#[tokio::test]
 async fn colliding_names_give_no_access_to_other_streams() {
-    let fixture = Fixture::new(&[("a:b", "c"), ("x", "y:z")]).await;
+    let fixture = Fixture::with_older(&[("a:b", "c"), ("x", "y:z")]).await;
     // The keys are reserved for `a:b`, whether or not its group exists.
     for group in ["b:c", "b:new"] {
         fixture.create("shop", "a", group).await.expect_error(ErrorCode::Forbidden);
