@@ -39,6 +39,8 @@ async fn deleted_group_is_extended_by_a_repair_and_by_a_creation_with_more_shard
     assert_eq!(fixture.read_as("mail", "orders:1"), 1);
 
     fixture.expect("delete orders billing --from-redis --reason r", 0, &[]).await;
+    // Only a stream without pending messages can get another count.
+    fixture.exec("XGROUP DELCONSUMER orders:1 mail c");
     fixture.expect("create orders sms --shards 3", 0, &[]).await;
     fixture.fill("orders:2", 1);
     assert_eq!(fixture.read_as("mail", "orders:2"), 1);

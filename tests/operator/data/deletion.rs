@@ -50,6 +50,10 @@ async fn deletes_data_only_on_request() {
     fixture.expect("delete-stream orders --reason r", 3, &["STREAM_NOT_FOUND"]).await;
     assert_eq!((fixture.length("orders:0"), fixture.length("orders:mail:dlq")), (150, 1));
 
+    // Only a stream without unhandled messages can get another count.
+    fixture.exec("XGROUP DELCONSUMER orders:0 billing c");
+    fixture.exec("XGROUP SETID orders:0 billing $");
+    fixture.exec("XGROUP SETID orders:0 mail $");
     // Shard 1 is no longer in the metadata, but still has the group.
     Stream::create(&api, "orders", 1, &["billing", "mail"]).await;
     fixture.exec("HSET redis-stream:coord:{orders:mail}:metadata aggregate x writeId x");
