@@ -5,11 +5,8 @@ The field then gets its default without an error. The usual cause is a `serializ
 
 import json
 from collections.abc import Collection, Iterator
-from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
-
-_CLASSES = "model", "dataclass", "typed-dict"
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,13 +28,6 @@ class AliasCheck:
             for field in fields
             for key in field.stored_keys
         )
-        # If one of these is in a part that validation drops, a union may have chosen another class.
-        self._unread_aliases = {
-            field.stored_keys[0]: field
-            for fields in self._fields.values()
-            for field in fields
-            if field.stored_keys[0] not in (field.name, *field.read_keys)
-        }
 
     def first_ignored(self, parsed: object, document: bytes) -> str | None:
         """Returns the path of a value in `document` that has not arrived in `parsed`."""
@@ -49,17 +39,10 @@ class AliasCheck:
     def _ignored(
         self, parsed: Any, stored: Any, path: tuple[object, ...]
     ) -> Iterator[tuple[object, ...]]:
-        # A field of type `Json` stores its value as a string.
-        with suppress(ValueError, RecursionError):
-            while isinstance(stored, str) and not isinstance(parsed, str):
-                stored = json.loads(stored)
         if getattr(parsed, "__pydantic_root_model__", False):
             yield from self._ignored(parsed.root, stored, path)
         elif type(parsed) in self._fields and isinstance(stored, dict):
             fields = self._fields[type(parsed)]
-            known = {key for field in fields for key in (*field.stored_keys, *field.read_keys)}
-            known.update(getattr(parsed, "model_extra", None) or ())
-            yield from self._dropped(stored, known, path)
             for field in fields:
                 key = next((key for key in field.stored_keys if key in stored), None)
                 if key is None:
@@ -72,8 +55,6 @@ class AliasCheck:
                 if not is_read_by_another and not _is_stored_as(value, stored[key]):
                     yield (*path, key)
         elif isinstance(parsed, dict | frozendict) and isinstance(stored, dict):
-            if len(parsed) < len(stored):
-                yield from self._dropped(stored, parsed, path)
             # Validation converts keys, such as "7" to 7, and keeps their order.
             for key, stored_key in zip(parsed, stored, strict=False):
                 own_key = key if key in stored else stored_key
@@ -82,23 +63,10 @@ class AliasCheck:
             for index, (item, stored_item) in enumerate(zip(parsed, stored, strict=False)):
                 yield from self._ignored(item, stored_item, (*path, index))
 
-    def _dropped(
-        self, stored: Any, kept: Collection[object], path: tuple[object, ...]
-    ) -> Iterator[tuple[object, ...]]:
-        """Yields the unread aliases in the parts of `stored` that validation has dropped."""
-        for key, value in stored.items() if isinstance(stored, dict) else enumerate(stored):
-            if key in kept:
-                continue
-            field = self._unread_aliases.get(key)
-            if field and stored.keys().isdisjoint(field.read_keys):
-                yield (*path, key)
-            elif isinstance(value, dict | list):
-                yield from self._dropped(value, (), (*path, key))
-
 
 def _class_schemas(schema: object) -> Iterator[dict[str, Any]]:
     if isinstance(schema, dict):
-        if isinstance(schema.get("cls"), type) and schema.get("type") in _CLASSES:
+        if isinstance(schema.get("cls"), type) and schema.get("type") in ("model", "dataclass"):
             yield schema
         yield from _class_schemas(list(schema.values()))
     elif isinstance(schema, list | tuple):

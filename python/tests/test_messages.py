@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from types import MappingProxyType
-from typing import Annotated, Any, NotRequired, Self, TypedDict
+from typing import Annotated, Any, Self
 from uuid import UUID
 
 import pydantic
@@ -230,18 +230,6 @@ class RenamedPrice(Price):
         return {"cents": data["inCents"]} if "inCents" in data else data
 
 
-class Cancelled(pydantic.BaseModel):
-    reason: str = ""
-
-
-class Charge(pydantic.BaseModel):
-    cents: int = Field(serialization_alias="inCents")
-
-
-class Discount(TypedDict):
-    cents: NotRequired[Annotated[int, Field(serialization_alias="inCents")]]
-
-
 PRICE = Price(cents=500)
 
 
@@ -252,9 +240,6 @@ PRICE = Price(cents=500)
         (RoundedPrice(cents=500), "inCents"),
         (Fee(500), "cents"),
         (holding(dict[int, list[Price | None]], {7: [None, PRICE]}), "held.7.1.inCents"),
-        (holding(pydantic.Json[Price], '{"cents": 500}'), "held.inCents"),
-        (holding(Charge | Cancelled, Charge(cents=500)), "held.inCents"),
-        (holding(Discount, {"cents": 500}), "held.inCents"),
         (pydantic.RootModel[list[Price]]([PRICE]), "0.inCents"),
         (holding(int, 500, Field(0, validation_alias="other")), "held"),
         (holding(int, 500, Field(0, validation_alias=AliasPath("other", 0))), "held"),
@@ -275,7 +260,6 @@ def test_parse_fails_instead_of_ignoring_a_stored_value(data: object, path: str)
         Price(cents=0),
         RenamedPrice(cents=500),
         holding(Fee, Fee(500)),
-        holding(Charge | Cancelled, Cancelled(reason="inCents")),
         holding(int, 500, 0, alias_generator=str.upper),
         holding(int, 500, Field(0, validation_alias="other"), populate_by_name=True),
         holding(int, 500, Field(0, validation_alias=AliasChoices("other", "held"))),
