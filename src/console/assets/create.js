@@ -20,7 +20,7 @@ export function createStream(context) {
   const shards = countField(
     "Shards",
     {},
-    "At most this many consumers of a group read at once. Leave empty for the coordinator's default.",
+    "At most this many consumers of a group read at once. Leave empty for the default, or a former stream's count.",
   );
   const streamName = () => stream.input.value.trim();
   const groupName = () => name.input.value.trim() || streamName();

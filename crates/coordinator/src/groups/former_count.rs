@@ -26,9 +26,18 @@ pub(super) async fn shard_count_of_first(
     // Every layout raises the fence of shard 0. Producers can write it, so its count is checked.
     let fences = messages.fences(prefix, &ShardSet::from(0..1), None, None).await.map_err(failed)?;
     let former = fences.get(&0).and_then(|fence| fence.layout).map(|layout| layout.shard_count);
-    let is_other =
-        |count: &u32| *count != of_new_stream && (1..=storage.settings.max_shard_count).contains(count);
-    let Some(former) = former.filter(is_other) else { return Ok(of_new_stream) };
+    let Some(former) = former.filter(|count| *count != of_new_stream && *count > 0) else {
+        return Ok(of_new_stream);
+    };
+    let max = storage.settings.max_shard_count;
+    if former > max {
+        if messages.existing_streams(prefix, former - 1..former).await.map_err(failed)?.is_empty() {
+            return Ok(of_new_stream);
+        }
+        let message = format!("stream {prefix} has {former} shards, but streams.max-shard-count is {max}");
+        return Err(CoordinatorError::new(ErrorCode::ShardCountMismatch, message)
+            .with_hint("raise that setting, or delete the stream with its data"));
+    }
 
     let shards = messages.existing_streams(prefix, 0..former).await.map_err(failed)?;
     if shards.is_empty() {
