@@ -13,6 +13,7 @@ import (
 type session struct {
 	process *child.Process
 	id      uint64
+	stamps  child.Stamps // of a producer's calls
 }
 
 func (s *session) ready(ctx context.Context) error {

@@ -122,6 +122,8 @@ func (p *Producer[T]) send(ctx context.Context, messages []Outgoing[T]) ([]child
 	}
 	// It is deferred, because a payload's own encoding may panic.
 	defer p.connection.pending.Done()
+	unsent := session.stamps.Begin()
+	defer unsent.End()
 	var traceparent, tracestate string
 	if tracer := p.connection.settings.tracer; tracer != nil {
 		traceparent, tracestate = tracer.TraceContext(ctx)
@@ -131,6 +133,7 @@ func (p *Producer[T]) send(ctx context.Context, messages []Outgoing[T]) ([]child
 		return nil, notSent(ctx, err)
 	}
 	call.Traceparent, call.Tracestate = traceparent, tracestate
+	call.Stamp = unsent.Stamp()
 	// The message stays pending, and keeps its part of the window, until the reply, even if the caller
 	// has left.
 	p.connection.pending.Add(1)
@@ -140,9 +143,11 @@ func (p *Producer[T]) send(ctx context.Context, messages []Outgoing[T]) ([]child
 	}
 	replies := make(chan child.Reply, 1)
 	err = session.process.Publish(session.id, call, func(reply child.Reply) {
+		session.stamps.NoteFailures(reply.FailureCount)
 		finish()
 		replies <- reply
 	})
+	unsent.End()
 	if err != nil {
 		finish()
 		return nil, notSent(ctx, err)

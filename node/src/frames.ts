@@ -23,6 +23,12 @@ export interface Failure {
   isRetryable: boolean;
 }
 
+/** The answer to a publish. */
+export interface PublishReply {
+  failureCount: number;
+  results: (Published | Failure)[];
+}
+
 export interface TraceContext {
   traceparent?: string;
   tracestate?: string;
@@ -128,11 +134,14 @@ export class PublishCall {
     this.#count += 1;
   }
 
-  /** Returns the parts of its frame. */
-  toFrame(id: number, client: number, { traceparent, tracestate }: TraceContext): Buffer[] {
+  /** Returns the parts of its frame. `seen` is the producer's last failure count from before the call. */
+  toFrame(id: number, client: number, seen: number, { traceparent, tracestate }: TraceContext): Buffer[] {
     const start = new Writer();
     start.u64(id);
     start.u64(client);
+    start.u64(seen);
+    // Calls are sent in their order, so all later ones have seen as much.
+    start.u64(seen);
     start.optional(traceparent);
     start.optional(tracestate);
     start.u32(this.#count);
@@ -180,7 +189,11 @@ export class Frame {
     }));
   }
 
-  results(): (Published | Failure)[] {
+  publishReply(): PublishReply {
+    return { failureCount: this.i64(), results: this.#results() };
+  }
+
+  #results(): (Published | Failure)[] {
     const streamKeys: string[] = [];
     return this.#list(() => {
       if (this.#buffer[this.#position++] === RESULT_FAILED) return JSON.parse(this.#text()) as Failure;

@@ -9,7 +9,7 @@ import {
   SidecarError,
   UnavailableError,
 } from "./errors.js";
-import { type Failure, PublishCall, type TraceContext } from "./frames.js";
+import { PublishCall, type PublishReply, type TraceContext } from "./frames.js";
 import { ClientLog } from "./log.js";
 import { type Bytes, type Content, encode, type Fields, type Key, type Outgoing } from "./message.js";
 import { checkOptions, checkText, PRODUCER_OPTIONS, type ProducerOptions, Settings } from "./settings.js";
@@ -45,7 +45,6 @@ export interface PublishOptions {
 }
 
 type Result = Published | PublishError;
-type Reply = (Published | Failure)[];
 
 /**
  * Publishes each message to the shard for its key, in the order of the calls.
@@ -170,6 +169,8 @@ class Session {
   /** Settles when the latest call has been sent. Each one waits for its predecessor. */
   #lastSent: Promise<unknown>;
   #bytesInFlight = 0;
+  /** From the latest reply. The sidecar stops a call's messages whose key has failed since its count. */
+  #failureCount = 0;
   /** Wakes the one call or `close` that is next in line. */
   #onReply: (() => void) | undefined;
   #closed: Promise<void> | undefined;
@@ -194,11 +195,14 @@ class Session {
 
   /** Makes one call to the sidecar, and returns the result of each message. */
   async publish(call: PublishCall, trace: TraceContext): Promise<Result[]> {
-    const sent = this.#lastSent.then(() => this.#send(call, trace));
+    const seen = this.#failureCount;
+    const sent = this.#lastSent.then(() => this.#send(call, seen, trace));
     this.#lastSent = sent.catch(() => {});
     try {
       const { reply } = await sent;
-      return (await reply).map((result) => ("class" in result ? (toError(result) as PublishError) : result));
+      const { failureCount, results } = await reply;
+      this.#failureCount = Math.max(this.#failureCount, failureCount);
+      return results.map((result) => ("class" in result ? (toError(result) as PublishError) : result));
     } catch (error) {
       if (error instanceof PublishError) return Array.from({ length: call.count }, () => error);
       throw error;
@@ -214,7 +218,11 @@ class Session {
     }));
   }
 
-  async #send(call: PublishCall, trace: TraceContext): Promise<{ reply: Promise<Reply> }> {
+  async #send(
+    call: PublishCall,
+    seen: number,
+    trace: TraceContext,
+  ): Promise<{ reply: Promise<PublishReply> }> {
     const { sidecar } = this;
     await this.started.catch((error: unknown) => {
       // The end of the sidecar is reported below, as a failure that can be retried.
@@ -223,11 +231,11 @@ class Session {
     await this.#waitUntilAtMost(WINDOW_BYTES);
     if (sidecar.error) throw new UnavailableError(`message not published: ${sidecar.error.message}`);
     const id = sidecar.nextId();
-    const frame = call.toFrame(id, this.id, trace);
+    const frame = call.toFrame(id, this.id, seen, trace);
     const bytes = frame.reduce((total, part) => total + part.length, call.count * MESSAGE_OVERHEAD);
     if (bytes > MAX_CALL_BYTES) throw new InvalidMessageError(CALL_TOO_LARGE);
     this.#bytesInFlight += bytes;
-    const reply = sidecar.requestWithFrame<Reply>(id, frame).catch((cause: unknown) => {
+    const reply = sidecar.requestWithFrame<PublishReply>(id, frame).catch((cause: unknown) => {
       if (!(cause instanceof SidecarError)) throw cause;
       throw new IndeterminateError(`message may have been published: ${cause.message}`, { cause });
     });

@@ -220,7 +220,7 @@ export class Sidecar {
         return this.#call(id, frame.deliveries(), this.#requests.get(client)?.receiver);
       }
       case Kind.published:
-        return this.#takeRequest(frame.i64())?.resolve(frame.results());
+        return this.#takeRequest(frame.i64())?.resolve(frame.publishReply());
       case Kind.deadLetters:
         return this.#takeRequest(frame.i64())?.resolve(frame.deliveries());
       case Kind.json:

@@ -11,6 +11,9 @@ const encode = (bytes: Uint8Array) => Buffer.from(bytes).toString("base64");
 const decode = (text: string) => Buffer.from(text, "base64");
 let calls = 0;
 let consumer: rsc.Consumer;
+/** The producer whose calls the worker makes without waiting for them, and their outcomes. */
+let sharedProducer: rsc.Producer | undefined;
+const outcomes: Promise<object | null>[] = [];
 
 function mapValues<T, U>(
   values: Record<string, T>,
@@ -86,6 +89,14 @@ async function execute(command: any): Promise<unknown> {
     if (others.length > 0) return await producer.publishBatch([first, ...others]);
     return [await producer.publish(first.key, first.data, { fields: first.fields, traceparent })];
   }
+  if (command.command === "beginPublish") {
+    sharedProducer ??= new rsc.Producer(stream, options);
+    const fields = { padding: Buffer.alloc(command.padding) };
+    const published = sharedProducer.publish(decode(command.key), command.data, { fields });
+    outcomes.push(published.then(() => null, describeError));
+    return {};
+  }
+  if (command.command === "awaitPublishes") return await Promise.all(outcomes.splice(0));
   await using client = new rsc.Group(stream, group, options);
   const key = decode(command.key);
   switch (command.command) {

@@ -28,8 +28,9 @@ test("a publish has the bytes from the time of its call", () => {
   const call = new PublishCall();
   call.add({ key: "ké", fields: [["n", value]] });
   value[0] = 0;
-  const frame = Buffer.concat(call.toFrame(7, 2, { traceparent: "p" }));
-  const start = "3200000003 0700000000000000 0200000000000000 0100000070 ffffffff 01000000";
+  const frame = Buffer.concat(call.toFrame(7, 2, 5, { traceparent: "p" }));
+  const stamp = "0500000000000000 0500000000000000";
+  const start = `4200000003 0700000000000000 0200000000000000 ${stamp} 0100000070 ffffffff 01000000`;
   const message = "030000006bc3a9 01000000 010000006e 01000000ff";
   assert.equal(frame.toString("hex"), (start + message).replaceAll(" ", ""));
 });

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use pyo3::prelude::*;
 use pyo3::types::PyTuple;
 use rsc_client::consumer::StopReport;
-use rsc_client::producer::{self, Message, ProducerBuilder, PublishError, Published};
+use rsc_client::producer::{self, CallStamp, Message, ProducerBuilder, PublishError, Published};
 use tokio::sync::Mutex;
 
 use crate::error::Failure;
@@ -98,8 +98,12 @@ impl From<Result<Published, PublishError>> for Outcome {
     }
 }
 
-async fn publish(producer: producer::Producer, messages: Vec<Message>) -> Result<Vec<Outcome>, Failure> {
-    Ok(producer.publish_batch(messages).await.into_iter().map(Outcome::from).collect())
+async fn publish(
+    producer: producer::Producer,
+    messages: Vec<Message>,
+    stamp: CallStamp,
+) -> Result<Vec<Outcome>, Failure> {
+    Ok(producer.publish_stamped(messages, stamp).await.into_iter().map(Outcome::from).collect())
 }
 
 #[pyclass(frozen, module = "rsc._native")]
@@ -146,10 +150,14 @@ impl Producer {
             messages = messages.into_iter().map(traced).collect();
         }
         let process = self.lifecycle.process;
-        if let Some(producer) = lifecycle.client()
+        let started = lifecycle.client();
+        // A key can fail while this call still waits for its turn. Before the start, none has failed.
+        let seen = started.as_ref().map(producer::Producer::failure_count).unwrap_or_default();
+        let stamp = CallStamp::in_order(seen);
+        if let Some(producer) = started
             && self.start_order.try_lock().is_ok()
         {
-            return Ok(Operation::without_task(process, publish(producer, messages)));
+            return Ok(Operation::without_task(process, publish(producer, messages, stamp)));
         }
         let start_order = Arc::clone(&self.start_order);
         // The first poll takes this call's place in the queue for the lock.
@@ -157,7 +165,8 @@ impl Producer {
             let turn = start_order.lock().await;
             let producer = lifecycle.started().await?.ok_or(PublishError::Closed)?;
             // The turn ends after the first poll of `publish`, which submits the messages.
-            let (outcomes, ()) = tokio::join!(biased; publish(producer, messages), async { drop(turn) });
+            let (outcomes, ()) =
+                tokio::join!(biased; publish(producer, messages, stamp), async { drop(turn) });
             outcomes
         }))
     }

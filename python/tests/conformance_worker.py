@@ -12,6 +12,7 @@ import threading
 import time
 from base64 import b64decode, b64encode
 from collections.abc import Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any
 
 import rsc
@@ -20,6 +21,10 @@ IS_ASYNC = sys.argv[1] == "async"
 calls = itertools.count()
 output = threading.Lock()
 consumer: Any = None
+# The producer whose calls the worker makes without waiting for them, and their outcomes.
+shared_producer: Any = None
+outcomes: list[Future[object]] = []
+publishers = ThreadPoolExecutor()
 
 
 def log(**line: object) -> None:
@@ -135,6 +140,30 @@ def publish(command: Any, options: Any) -> object:
         finish(producer.close())
 
 
+def begin_publish(command: Any, options: Any) -> object:
+    global shared_producer
+    if shared_producer is None:
+        shared_producer = (rsc.AsyncProducer if IS_ASYNC else rsc.Producer)("orders", **options)
+
+    def outcome() -> object:
+        key = b64decode(command["key"])
+        fields = {"padding": bytes(command["padding"])}
+        try:
+            finish(shared_producer.publish(key, command["data"], fields=fields))
+        except rsc.PublishError as error:
+            return {"class": type(error).__name__, "isRetryable": error.is_retryable}
+        return None
+
+    outcomes.append(publishers.submit(outcome))
+    return {}
+
+
+def await_publishes() -> object:
+    results = [outcome.result() for outcome in outcomes]
+    outcomes.clear()
+    return results
+
+
 def call_group(command: Any, options: Any) -> object:
     name = command.get("group", "g")
     group: Any = (rsc.AsyncGroup if IS_ASYNC else rsc.Group)("orders", name, **options)
@@ -168,6 +197,10 @@ def execute(command: Any) -> object:
     try:
         if command["command"] == "consume":
             return consume(command.get("group", "g"), options, command.get("batches"))
+        if command["command"] == "beginPublish":
+            return begin_publish(command, options)
+        if command["command"] == "awaitPublishes":
+            return await_publishes()
         return (publish if command["command"] == "publish" else call_group)(command, options)
     except rsc.BatchPublishError as error:
         results = [type(it).__name__ if isinstance(it, Exception) else None for it in error.results]

@@ -148,6 +148,24 @@ def test_concurrent_publishes_keep_their_order_when_some_are_cancelled(stream: S
     assert len(confirmed) >= 60 and set(confirmed) <= set(stored) and stored == sorted(set(stored))
 
 
+def test_failure_stops_its_key_in_calls_that_wait_for_the_start(stream: Stream) -> None:
+    fence = f"{stream.name}:fence:{{{stream.name}:0}}"
+
+    async def main() -> list[bool]:
+        producer = rsc.AsyncProducer(stream.name, **stream.urls)
+        tasks = [asyncio.create_task(producer.publish("key", n)) for n in range(5_000)]
+        # The shard is full only until the first call fails.
+        stream.redis.hset(fence, "fullAt", 1)
+        await asyncio.wait(tasks[:1])
+        stream.redis.hdel(fence, "fullAt")
+        await asyncio.wait(tasks)
+        await producer.close()
+        return [task.exception() is None for task in tasks]
+
+    are_published = asyncio.run(main())
+    assert are_published == sorted(are_published, reverse=True)
+
+
 @pytest.mark.parametrize(
     ("name", "value", "error"),
     [

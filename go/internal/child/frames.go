@@ -55,6 +55,7 @@ type Delivery struct {
 
 // Publish is one call of a producer.
 type Publish struct {
+	Stamp                   Stamp
 	Messages                []Outgoing
 	Traceparent, Tracestate string
 }
@@ -131,6 +132,8 @@ func (e *encoder) publishFrame(id, client uint64, call Publish) {
 	defer e.end(e.begin(kindPublish))
 	e.id(id)
 	e.id(client)
+	e.id(call.Stamp.Seen)
+	e.id(call.Stamp.SeenByAll)
 	e.optionalText(call.Traceparent)
 	e.optionalText(call.Tracestate)
 	e.count(len(call.Messages))

@@ -258,8 +258,8 @@ func (p *Process) dispatch(kind byte, body string) error {
 			p.startCall(client, c)
 		}
 	case kindPublished:
-		if id, results := frame.integer(8), frame.results(); frame.err == nil {
-			p.complete(id, Reply{Results: results})
+		if id, failures, results := frame.integer(8), frame.integer(8), frame.results(); frame.err == nil {
+			p.complete(id, Reply{Results: results, FailureCount: failures})
 		}
 	case kindDeadLetters:
 		if id, letters := frame.integer(8), frame.deliveries(); frame.err == nil {

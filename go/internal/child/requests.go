@@ -13,8 +13,9 @@ type Object = map[string]any
 
 // Reply is the answer to a request.
 type Reply struct {
-	Err     error
-	Results []Result // of a publish
+	Err          error
+	Results      []Result // of a publish
+	FailureCount uint64   // of its producer, for [Stamps]
 
 	value       jsontext.Value
 	deadLetters []Delivery

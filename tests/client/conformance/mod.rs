@@ -41,6 +41,7 @@ macro_rules! suite {
                 operating::bytes_arrive_exactly,
                 operating::id_identifies_a_message,
                 operating::failed_message_stops_only_its_key_in_a_batch,
+                operating::failure_stops_its_key_in_calls_that_wait_for_room,
                 operating::group_acts_on_one_key,
                 operating::skip_cancels_the_handler,
                 operating::errors_have_their_classes,

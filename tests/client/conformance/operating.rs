@@ -3,11 +3,13 @@
 use std::collections::BTreeMap;
 
 use rsc_protocol::hash::shard_of;
-use rsc_testkit::{Daemon, wait_until};
+use rsc_protocol::keys::fence_key;
+use rsc_testkit::{Daemon, Proxy, wait_until};
 use serde_json::{Value, json};
 
 use super::Fixture;
-use super::worker::{Language, base64};
+use super::fixture::wait_quietly;
+use super::worker::{Language, Worker, base64};
 
 const TRACEPARENT: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
 const BINARY: &[u8] = b"\xff\x00\n";
@@ -82,6 +84,58 @@ pub(super) async fn failed_message_stops_only_its_key_in_a_batch(language: Langu
     assert_eq!(reply, json!({ "results": [null, "InvalidMessageError", "PublishError", null] }));
     assert_eq!(fixture.consume(json!({ "concurrency": 1 })).wait_until_handled(2).await, [0, 3]);
     assert_eq!(fixture.redis.query::<u64>(&["XLEN", "orders:0"]), 2);
+}
+
+pub(super) async fn failure_stops_its_key_in_calls_that_wait_for_room(language: Language) {
+    /// Node, Java and Go pass no other call to their child while 16 MiB are pending.
+    const WHOLE_WINDOW: usize = 17 << 20;
+    let mut fixture = Fixture::start(language, 1).await;
+    let proxy = Proxy::start(fixture.redis.port());
+    let worker = Worker::start(language, &[]);
+    let options = json!({
+        "coordinator": fixture.daemon.url(),
+        "redis": proxy.redis_url(),
+        "publishTimeout": 60_000,
+        "commandTimeout": 60_000,
+    });
+    let begin = async |key: &str, data: &str, padding: usize| {
+        let command = json!({
+            "command": "beginPublish",
+            "options": options,
+            "key": base64(key),
+            "data": data,
+            "padding": padding,
+        });
+        worker.ask(command).await
+    };
+    let outcomes = async || worker.ask(json!({ "command": "awaitPublishes" })).await;
+    let fence = fence_key("orders", 0);
+    let mut first_batch = proxy.delay_next("a-first");
+    let mut next_batch = proxy.delay_next("-waiting");
+
+    begin("a", "a-first", WHOLE_WINDOW).await;
+    first_batch.reached().await;
+    begin("a", "a-waiting", 0).await;
+    begin("b", "b-waiting", 0).await;
+    wait_quietly().await;
+    // The shard is full only for the first batch. A coordinator would remove the mark earlier.
+    fixture.daemon.kill();
+    fixture.redis.exec(&["HSET", &fence, "fullAt", "1"]);
+    first_batch.release();
+    next_batch.reached().await;
+    fixture.redis.exec(&["HDEL", &fence, "fullAt"]);
+    next_batch.release();
+
+    let retryable = |class: &str| json!({ "class": class, "isRetryable": true });
+    assert_eq!(outcomes().await, json!([retryable("OutOfMemoryError"), retryable("PublishError"), null]));
+    for retried in ["a-first", "a-waiting"] {
+        begin("a", retried, 0).await;
+        assert_eq!(outcomes().await, json!([null]));
+    }
+    let entries: Vec<(String, BTreeMap<String, String>)> =
+        fixture.redis.query(&["XRANGE", "orders:0", "-", "+"]);
+    let stored = Vec::from_iter(entries.iter().map(|(_, fields)| fields["data"].trim_matches('"')));
+    assert_eq!(stored, ["b-waiting", "a-first", "a-waiting"]);
 }
 
 pub(super) async fn group_acts_on_one_key(language: Language) {

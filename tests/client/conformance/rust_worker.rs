@@ -8,9 +8,11 @@ use std::time::{Duration, Instant};
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
+use futures_util::FutureExt;
+use futures_util::future::{BoxFuture, join_all};
 use rsc_client::consumer::{BoxError, Consumer, Declined, Message, Order, Permanent};
 use rsc_client::group::{Group, SkipOptions};
-use rsc_client::producer::{self, Producer, Published};
+use rsc_client::producer::{self, Producer, ProducerBuilder, Published};
 use rsc_client::{ConnectionSettings, ErrorClass, RequestError, StartError};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -66,11 +68,14 @@ fn mistake() -> Option<Mistake> {
 #[ignore = "is the process that the scenarios start"]
 async fn run() {
     tracing_subscriber::fmt().with_max_level(tracing::Level::WARN).with_writer(std::io::stderr).init();
+    let mut concurrent = ConcurrentPublishes::default();
     for line in std::io::stdin().lines() {
         let command: Value = serde_json::from_str(&line.unwrap()).unwrap();
         let reply = match command["command"].as_str().unwrap() {
             "consume" => consume(&command).await.unwrap_or_else(|error| describe_error(&error)),
             "publish" => publish(&command).await.unwrap_or_else(|error| describe_error(&error)),
+            "beginPublish" => concurrent.begin(&command).await,
+            "awaitPublishes" => Value::from(join_all(concurrent.outcomes.drain(..)).await),
             _ => call_group(&command).await.unwrap_or_else(|error| describe_error(&error)),
         };
         println!("{}", json!({ "reply": reply }));
@@ -210,7 +215,36 @@ fn describe(message: &Message) -> Value {
     })
 }
 
-async fn publish(command: &Value) -> Result<Value, StartError> {
+/// The calls of one producer that the worker has made without waiting for them.
+#[derive(Default)]
+struct ConcurrentPublishes {
+    producer: Option<Producer>,
+    outcomes: Vec<BoxFuture<'static, Value>>,
+}
+
+impl ConcurrentPublishes {
+    async fn begin(&mut self, command: &Value) -> Value {
+        let producer = match &self.producer {
+            Some(started) => started.clone(),
+            None => self.producer.insert(producer_builder(command).start().await.unwrap()).clone(),
+        };
+        let padding = vec![0; command["padding"].as_u64().unwrap() as usize];
+        let message = producer::Message::new(bytes(&command["key"])).data(&command["data"]).unwrap();
+        let outcome = async move {
+            match &producer.publish_batch(vec![message.field("padding", padding)]).await[0] {
+                Ok(_) => Value::Null,
+                Err(error) => json!({ "class": error.class(), "isRetryable": error.is_retryable() }),
+            }
+        };
+        let outcome = outcome.shared();
+        // The first poll makes the call.
+        let _ = outcome.clone().now_or_never();
+        self.outcomes.push(outcome.boxed());
+        json!({})
+    }
+}
+
+fn producer_builder(command: &Value) -> ProducerBuilder {
     let mut builder = Producer::builder().stream(command["stream"].as_str().unwrap_or("orders"));
     for (name, value) in options(command) {
         builder = match name {
@@ -218,10 +252,15 @@ async fn publish(command: &Value) -> Result<Value, StartError> {
             "coordinatorCaFile" => builder.coordinator_ca_file(text(value)),
             "redis" => builder.redis(redis_settings(value)),
             "publishTimeout" => builder.publish_timeout(millis(value)),
+            "commandTimeout" => builder.command_timeout(millis(value)),
             "maxMessageSize" => builder.max_message_size(value.as_u64().unwrap() as usize),
             _ => panic!("unknown option {name}"),
         };
     }
+    builder
+}
+
+async fn publish(command: &Value) -> Result<Value, StartError> {
     let convert = |given: &Value| {
         let mut message = producer::Message::new(bytes(&given["key"])).data(&given["data"]).unwrap();
         for (name, value) in given["fields"].as_object().unwrap() {
@@ -233,7 +272,7 @@ async fn publish(command: &Value) -> Result<Value, StartError> {
         }
     };
     let messages = command["messages"].as_array().unwrap().iter().map(convert).collect();
-    let results = builder.start().await?.publish_batch(messages).await;
+    let results = producer_builder(command).start().await?.publish_batch(messages).await;
     Ok(match &results[..] {
         [Ok(Published { shard, stream_key, id, entry_id })] => {
             json!([{ "shard": shard, "streamKey": stream_key, "id": id, "entryId": entry_id }])

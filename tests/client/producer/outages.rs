@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use rsc_client::producer::{Producer, PublishError};
+use rsc_client::producer::{CallStamp, Message, Producer, PublishError};
 use rsc_client::{ConnectionSettings, RedisMode};
 use rsc_protocol::hash::shard_of;
 use rsc_protocol::keys::shard_key;
@@ -93,6 +93,33 @@ async fn message_that_times_out_stops_its_key_in_concurrent_calls() {
         wait_until("the retry succeeds", async || publish(&producer, "a", number).await.is_ok()).await;
     }
     assert_eq!(numbers(&redis), [0, 1, 2]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn message_that_fails_at_once_stops_its_key_in_a_call_that_arrives_after_the_outage() {
+    let redis = start_redis();
+    let proxy = Proxy::start(redis.port());
+    let builder = builder(&redis, SINGLE).await.redis(proxy.redis_url());
+    let producer = builder.publish_timeout(PUBLISH_TIMEOUT).start().await.unwrap();
+    wait_until("it publishes", async || publish(&producer, "a", 0).await.is_ok()).await;
+    proxy.set_upstream(None);
+    wait_until("publishes fail at once", async || {
+        tokio::time::timeout(PUBLISH_TIMEOUT / 2, publish(&producer, "b", REJECTED)).await.is_ok()
+    })
+    .await;
+    let waiting = CallStamp::in_order(producer.failure_count());
+    publish(&producer, "a", REJECTED).await.unwrap_err();
+
+    proxy.set_upstream(Some(redis.port()));
+    wait_until("the waiting call is stopped", async || {
+        let outcomes = producer.publish_stamped(vec![Message::new("a").field("number", "2")], waiting).await;
+        assert!(outcomes[0].is_err(), "the message has overtaken the retry");
+        matches!(outcomes[0], Err(PublishError::EarlierFailed { .. }))
+    })
+    .await;
+
+    wait_until("the retry succeeds", async || publish(&producer, "a", 1).await.is_ok()).await;
+    assert_eq!(numbers(&redis), [0, 1]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

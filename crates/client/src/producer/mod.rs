@@ -64,6 +64,7 @@ mod shared;
 mod startup;
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use serde::Serialize;
 
@@ -71,6 +72,8 @@ pub use builder::ProducerBuilder;
 pub use error::PublishError;
 #[doc(hidden)]
 pub use factory::ProducerFactory;
+#[doc(hidden)]
+pub use failed_keys::{CallStamp, FailureCount};
 pub use health::Health;
 pub use message::{Message, Published};
 
@@ -146,7 +149,7 @@ impl Producer {
     }
 
     async fn publish_one(&self, message: Message) -> Result<Published, PublishError> {
-        let mut outcomes = publish::publish(&self.0.shared, vec![message], None).await;
+        let mut outcomes = self.publish_batch(vec![message]).await;
         outcomes.pop().unwrap_or(Err(PublishError::Closed))
     }
 
@@ -157,7 +160,25 @@ impl Producer {
     /// failure also stops that key's unsent messages in concurrent calls. All messages must be sent within the
     /// publish timeout.
     pub async fn publish_batch(&self, messages: Vec<Message>) -> Vec<Result<Published, PublishError>> {
-        publish::publish(&self.0.shared, messages, None).await
+        self.publish_stamped(messages, CallStamp::in_order(self.failure_count())).await
+    }
+
+    /// Like [`publish_batch`](Self::publish_batch), for a call that has waited in a library's own queue.
+    #[doc(hidden)]
+    pub async fn publish_stamped(
+        &self,
+        messages: Vec<Message>,
+        stamp: CallStamp,
+    ) -> Vec<Result<Published, PublishError>> {
+        publish::publish(&self.0.shared, messages, None, stamp).await
+    }
+
+    /// Returns the count for the stamp of a call that is made now. It includes the failures of all calls that
+    /// have returned.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn failure_count(&self) -> FailureCount {
+        FailureCount(self.0.shared.failure_count.load(Ordering::Relaxed))
     }
 
     /// Returns the state of the producer's routing and Redis permissions.

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use super::error::PublishError;
-use super::failed_keys::{CallNumber, Place};
+use super::failed_keys::{CallStamp, Place};
 use super::message::Message;
 use super::publish::{Call, Outcome, SharedMarking};
 
@@ -26,12 +26,12 @@ impl OpenCall {
         OpenCall { call, outcomes, remaining, first_failures: HashMap::new() }
     }
 
-    pub(super) fn number(&self) -> CallNumber {
-        self.call.number
+    pub(super) fn stamp(&self) -> CallStamp {
+        self.call.stamp
     }
 
     pub(super) fn place_of(&self, index: usize, publish_id: u64) -> Place<'_> {
-        Place { key: &self.call.messages[index].key, publish_id, call: self.call.number }
+        Place { key: &self.call.messages[index].key, publish_id, seen: self.call.stamp.seen }
     }
 
     pub(super) fn messages(&self) -> &Arc<Vec<Message>> {

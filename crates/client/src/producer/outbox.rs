@@ -10,7 +10,7 @@ use rsc_redis::{CommandError, RedisClientError, unexpected};
 
 use super::error::PublishError;
 use super::message::{Message, Published};
-use super::{Handle, Producer, publish};
+use super::{CallStamp, Handle, Producer, publish};
 
 impl Producer {
     /// Like [`publish_batch`](Self::publish_batch), but each batch also checks and raises its shard's
@@ -24,7 +24,8 @@ impl Producer {
         marking: Marking,
     ) -> (Vec<Result<Published, PublishError>>, Marking) {
         let marking = Arc::new(Mutex::new(marking));
-        let outcomes = publish::publish(&self.0.shared, messages, Some(Arc::clone(&marking))).await;
+        let stamp = CallStamp::in_order(self.failure_count());
+        let outcomes = publish::publish(&self.0.shared, messages, Some(Arc::clone(&marking)), stamp).await;
         let marking = marking.lock().clone();
         (outcomes, marking)
     }

@@ -1,7 +1,6 @@
 //! The caller's side of a publish: submits messages to the sender task and awaits their outcomes.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -11,7 +10,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
 use super::error::PublishError;
-use super::failed_keys::CallNumber;
+use super::failed_keys::CallStamp;
 use super::message::{Message, Published};
 use super::shared::{Input, Shared};
 
@@ -26,7 +25,7 @@ pub(super) type SharedMarking = Arc<Mutex<Marking>>;
 
 /// One call of `publish` or `publish_batch`.
 pub(super) struct Call {
-    pub(super) number: CallNumber,
+    pub(super) stamp: CallStamp,
     /// Shared with the batches in flight.
     pub(super) messages: Arc<Vec<Message>>,
     pub(super) marking: Option<SharedMarking>,
@@ -39,12 +38,12 @@ pub(super) async fn publish(
     shared: &Shared,
     messages: Vec<Message>,
     marking: Option<SharedMarking>,
+    stamp: CallStamp,
 ) -> Vec<Outcome> {
     let started = Instant::now();
     let count = messages.len();
     let (reply, outcomes) = oneshot::channel();
-    let number = CallNumber(shared.next_call.fetch_add(1, Ordering::Relaxed));
-    let call = Call { number, messages: Arc::new(messages), marking, reply };
+    let call = Call { stamp, messages: Arc::new(messages), marking, reply };
     let outcomes = if shared.inbox.send(Input::Publish(call)).is_err() {
         vec![Err(shared.closed_error()); count]
     } else if let Ok(Ok(outcomes)) = timeout_at(started + shared.max_call_time + SENDER_GRACE, outcomes).await

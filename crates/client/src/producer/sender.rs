@@ -6,7 +6,6 @@
 use std::collections::{BTreeMap, HashMap};
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::stream::FuturesUnordered;
@@ -20,7 +19,7 @@ use super::batch::{Reply, Request, Stop};
 use super::circuit_breaker::CircuitBreakers;
 use super::command::check_message;
 use super::error::PublishError;
-use super::failed_keys::{CallNumber, FailedKeys};
+use super::failed_keys::{CallStamp, FailedKeys, Stage};
 use super::open_call::OpenCall;
 use super::publish::{Call, Outcome};
 use super::receipt::{Receipt, Receipts};
@@ -54,7 +53,8 @@ pub(super) async fn run(
         receipts: Receipts::new(),
         calls: BTreeMap::new(),
         next_publish_id: 0,
-        failed_keys: FailedKeys::default(),
+        last_admitted: CallStamp::default(),
+        failed_keys: FailedKeys::new(&shared.failure_count),
         errors: HashMap::new(),
         events: Vec::new(),
         requests: Vec::new(),
@@ -153,7 +153,8 @@ struct Sender<'a> {
     /// Keyed by the publish ID of the first message. The others have consecutive IDs.
     calls: BTreeMap<u64, OpenCall>,
     next_publish_id: u64,
-    failed_keys: FailedKeys,
+    last_admitted: CallStamp,
+    failed_keys: FailedKeys<'a>,
     /// The error of each shard that is waiting for a retry, or whose fence could not be raised.
     errors: HashMap<u32, PublishError>,
     /// The events that the state machine has not seen yet.
@@ -167,19 +168,27 @@ impl Sender<'_> {
     fn admit(&mut self, call: Call, submissions: &mut Vec<Submission>) {
         let first_id = self.next_publish_id;
         self.next_publish_id += call.messages.len() as u64;
+        self.last_admitted = call.stamp;
         let mut open = OpenCall::new(call);
         for (index, publish_id) in (first_id..self.next_publish_id).enumerate() {
             let message = &open.messages()[index];
+            let place = open.place_of(index, publish_id);
             let checked = check_message(message, self.shared.max_message_size)
                 .and_then(|()| self.breakers.check(&message.key))
-                .and_then(|()| open.check_order(index));
+                .and_then(|()| open.check_order(index))
+                .and_then(|()| self.failed_keys.check(Stage::Admission, place));
             match checked {
                 Ok(()) => submissions.push(Submission {
                     publish_id,
                     key: message.key.clone(),
                     size: message.size(),
                 }),
-                Err(error) => open.finish(index, Err(error)),
+                Err(error) => {
+                    if !open.is_cancelled() {
+                        self.failed_keys.record(Stage::Admission, place, &error);
+                    }
+                    open.finish(index, Err(error));
+                }
             }
         }
         if open.is_complete() {
@@ -196,8 +205,7 @@ impl Sender<'_> {
         if let Err(error) = &outcome
             && !open.is_cancelled()
         {
-            let next_call = CallNumber(self.shared.next_call.load(Ordering::Relaxed));
-            self.failed_keys.record(open.place_of(index, publish_id), error, next_call);
+            self.failed_keys.record(Stage::Queue, open.place_of(index, publish_id), error);
         }
         open.finish(index, outcome);
         if open.is_complete()
@@ -207,10 +215,9 @@ impl Sender<'_> {
         }
     }
 
-    /// Forgets the failures that can stop no open call. The inbox must have been read.
     fn forget_failures(&mut self) {
-        let oldest_open = self.calls.values().next().map(OpenCall::number);
-        self.failed_keys.forget_before(oldest_open.unwrap_or(CallNumber(u64::MAX)));
+        let oldest_open = self.calls.values().next().map(OpenCall::stamp);
+        self.failed_keys.forget(self.last_admitted, oldest_open);
     }
 
     /// Executes the actions for `events`, and returns the time until the next tick.
@@ -240,7 +247,7 @@ impl Sender<'_> {
                 Err(PublishError::Closed)
             } else {
                 open.check_order(index)
-                    .and_then(|()| self.failed_keys.check(open.place_of(index, publish_id)))
+                    .and_then(|()| self.failed_keys.check(Stage::Queue, open.place_of(index, publish_id)))
                     .and_then(|()| request.add(publish_id, open, index))
             };
             if let Err(error) = added {

@@ -47,8 +47,8 @@ pub(super) struct Shared {
     pub(super) max_call_time: Duration,
     /// Whether an unavailable receipt has been logged.
     pub(super) receipt_warned: AtomicBool,
-    /// The [number](super::failed_keys::CallNumber) of the next call.
-    pub(super) next_call: AtomicU64,
+    /// The current [`FailureCount`](super::FailureCount).
+    pub(super) failure_count: AtomicU64,
     /// The order in this channel is the submission order.
     pub(super) inbox: mpsc::UnboundedSender<Input>,
     /// Never held during I/O.
@@ -94,7 +94,7 @@ impl Shared {
             max_batch_time,
             max_call_time: settings.publish_timeout + max_batch_time,
             receipt_warned: AtomicBool::new(false),
-            next_call: AtomicU64::new(0),
+            failure_count: AtomicU64::new(0),
             inbox,
             state: Mutex::new(State {
                 machine: ProducerState::new(settings),

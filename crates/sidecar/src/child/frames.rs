@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use rsc_client::consumer::Message;
-use rsc_client::producer::{self, PublishError, Published};
+use rsc_client::producer::{self, CallStamp, FailureCount, PublishError, Published};
 use serde::Serialize;
 use serde_json::Value;
 use thiserror::Error;
@@ -40,6 +40,7 @@ pub(super) enum Incoming {
     Publish {
         id: u64,
         client: u64,
+        stamp: CallStamp,
         messages: Vec<producer::Message>,
     },
 }
@@ -64,7 +65,11 @@ pub(super) enum Outgoing<'a> {
 /// The result of a request that has not failed as a whole.
 pub(super) enum Answer {
     Value(Value),
-    Published(Vec<Result<Published, PublishError>>),
+    Published {
+        /// The parent stamps its next calls with it.
+        failure_count: FailureCount,
+        results: Vec<Result<Published, PublishError>>,
+    },
     DeadLetters(Vec<Message>),
 }
 
@@ -117,9 +122,12 @@ impl Incoming {
                 return request.map(Incoming::Request).map_err(|error| InvalidFrame::Json(error.column()));
             }
             DONE => Incoming::Done { call: reader.u64()? },
-            PUBLISH => {
-                Incoming::Publish { id: reader.u64()?, client: reader.u64()?, messages: reader.messages()? }
-            }
+            PUBLISH => Incoming::Publish {
+                id: reader.u64()?,
+                client: reader.u64()?,
+                stamp: reader.stamp()?,
+                messages: reader.messages()?,
+            },
             _ => return Err(InvalidFrame::UnknownKind(kind)),
         };
         if reader.0.is_empty() { Ok(frame) } else { Err(InvalidFrame::WrongLength) }
@@ -157,6 +165,10 @@ impl<'a> Reader<'a> {
         let Some(rest) = self.0.strip_prefix(&ABSENT.to_le_bytes()) else { return self.text().map(Some) };
         self.0 = rest;
         Ok(None)
+    }
+
+    fn stamp(&mut self) -> Result<CallStamp, InvalidFrame> {
+        Ok(CallStamp { seen: FailureCount(self.u64()?), seen_by_all: FailureCount(self.u64()?) })
     }
 
     /// Reads a trace context, and the messages that share it.
@@ -212,8 +224,9 @@ impl Outgoing<'_> {
                 writer.json(&Event::Reply { id, value: Some(value), failure: None });
                 JSON
             }
-            Outgoing::Answer { id, answer: Answer::Published(results) } => {
+            Outgoing::Answer { id, answer: Answer::Published { failure_count, results } } => {
                 writer.u64(id);
+                writer.u64(failure_count.0);
                 writer.results(results);
                 PUBLISHED
             }
@@ -333,17 +346,19 @@ mod tests {
     }
 
     fn publish_with_name(name: &[u8; 1]) -> Vec<u8> {
-        let ids = [7_u64.to_le_bytes(), 2_u64.to_le_bytes()].concat();
+        let ids_and_stamp = [7, 2, 5, 4].map(u64::to_le_bytes).concat();
         let message = [b"\x01\0\0\0\xfe", &b"\x01\0\0\0\x01\0\0\0"[..], name, b"\0\0\0\0"].concat();
-        frame(PUBLISH, &[&ids, b"\x01\0\0\0p", NONE, b"\x01\0\0\0", &message])
+        frame(PUBLISH, &[&ids_and_stamp, b"\x01\0\0\0p", NONE, b"\x01\0\0\0", &message])
     }
 
     #[test]
     fn reads_a_publish() {
-        let Ok(Some(Incoming::Publish { id: 7, client: 2, messages })) = read(&publish_with_name(b"n"))
+        let Ok(Some(Incoming::Publish { id: 7, client: 2, stamp, messages })) =
+            read(&publish_with_name(b"n"))
         else {
             panic!("expected a publish");
         };
+        assert_eq!(stamp, CallStamp { seen: FailureCount(5), seen_by_all: FailureCount(4) });
         assert_eq!(messages, [producer::Message::new(b"\xfe").field("n", "").trace_context("p", None)]);
     }
 
@@ -362,7 +377,7 @@ mod tests {
             (frame(CALL, &[]), InvalidFrame::UnknownKind(CALL)),
             (frame(DONE, &[&[0; 7]]), InvalidFrame::WrongLength),
             (frame(DONE, &[&[0; 9]]), InvalidFrame::WrongLength),
-            (frame(PUBLISH, &[&[0; 16], NONE, NONE, NONE]), InvalidFrame::WrongLength),
+            (frame(PUBLISH, &[&[0; 32], NONE, NONE, NONE]), InvalidFrame::WrongLength),
             (publish_with_name(b"\xff"), InvalidFrame::NotText),
             (frame(JSON, &[b"{"]), InvalidFrame::Json(1)),
         ];
@@ -387,9 +402,11 @@ mod tests {
     #[test]
     fn names_the_stream_key_of_a_shard_once() {
         let published = Published { shard: 3, stream_key: "s".into(), id: "i".into(), entry_id: "e".into() };
-        let answer = Answer::Published(vec![Ok(published.clone()), Ok(published)]);
+        let results = vec![Ok(published.clone()), Ok(published)];
+        let answer = Answer::Published { failure_count: FailureCount(5), results };
+        let head = [7, 5].map(u64::to_le_bytes).concat();
         let result = b"\0\x01\0\0\0i\x03\0\0\0";
-        let parts: [&[u8]; _] = [&7_u64.to_le_bytes(), b"\x02\0\0\0", result, b"\x01\0\0\0s", result, NONE];
+        let parts: [&[u8]; _] = [&head, b"\x02\0\0\0", result, b"\x01\0\0\0s", result, NONE];
         assert_eq!(written(&Outgoing::Answer { id: 7, answer: &answer }), frame(PUBLISHED, &parts));
     }
 }

@@ -26,7 +26,7 @@ use parking_lot::Mutex;
 use rsc_client::NameStyle;
 use rsc_client::group::Group;
 use rsc_client::metrics::Exporter;
-use rsc_client::producer::{Message, Producer, ProducerFactory, PublishError};
+use rsc_client::producer::{CallStamp, Message, Producer, ProducerFactory, PublishError};
 use rsc_process::logging::{LogFormat, keep_only_warnings};
 use rustix::io::Errno;
 use rustix::process::Signal;
@@ -139,7 +139,7 @@ async fn serve(socket: Option<StdUnixStream>) -> anyhow::Result<ExitCode> {
         child.forget_ended_tasks();
         match frame {
             Incoming::Done { call } => child.parent.end_call(call, Outcome::Done),
-            Incoming::Publish { id, client, messages } => child.publish(id, client, messages),
+            Incoming::Publish { id, client, stamp, messages } => child.publish(id, client, stamp, messages),
             Incoming::Request(request) if matches!(*request, Request::Close {}) => {
                 child.finish().await;
                 return Ok(ExitCode::SUCCESS);
@@ -365,11 +365,14 @@ impl Child {
         });
     }
 
-    fn publish(&mut self, id: u64, client: u64, messages: Vec<Message>) {
+    fn publish(&mut self, id: u64, client: u64, stamp: CallStamp, messages: Vec<Message>) {
         let Some(Client::Producer(producer)) = self.clients.get(client) else {
             return self.parent.refuse(id, &Failure::from(&PublishError::Closed));
         };
-        self.reply_later(id, async move { Ok(Answer::Published(producer.publish_batch(messages).await)) });
+        self.reply_later(id, async move {
+            let results = producer.publish_stamped(messages, stamp).await;
+            Ok(Answer::Published { failure_count: producer.failure_count(), results })
+        });
     }
 
     fn open_group(&self, id: u64, group: String, settings: &Settings) -> Result<Value, Failure> {

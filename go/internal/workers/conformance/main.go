@@ -11,6 +11,7 @@ import (
 	"log"
 	"os"
 	"os/signal"
+	"strings"
 	"syscall"
 
 	"rsc.invalid/rsc"
@@ -33,6 +34,8 @@ type command struct {
 	Traceparent string
 	Key         []byte
 	Cancel      bool
+	Data        jsontext.Value
+	Padding     int
 }
 
 var anyCase = json.MatchCaseInsensitiveNames(true)
@@ -73,6 +76,11 @@ func (c *command) execute(ctx context.Context) (any, error) {
 		return c.consume(ctx)
 	case "publish":
 		return c.publish(ctx)
+	case "beginPublish":
+		c.beginPublish(ctx)
+		return object{}, nil
+	case "awaitPublishes":
+		return awaitPublishes(), nil
 	default:
 		return c.operate(ctx)
 	}
@@ -126,6 +134,37 @@ func (c *command) publish(ctx context.Context) (any, error) {
 	}
 	p, err := producer.PublishMessage(ctx, messages[0])
 	return []object{{"shard": p.Shard, "streamKey": p.StreamKey, "id": p.ID, "entryId": p.EntryID}}, err
+}
+
+// concurrent has the producer whose calls the worker makes without waiting for them, and their outcomes.
+var concurrent struct {
+	producer *rsc.Producer[jsontext.Value]
+	outcomes []chan error
+}
+
+func (c *command) beginPublish(ctx context.Context) {
+	if concurrent.producer == nil {
+		concurrent.producer = rsc.NewProducer[jsontext.Value](c.Stream, c.Options.as[rsc.ProducerOption]()...)
+	}
+	fields := map[string]string{"padding": strings.Repeat("x", c.Padding)}
+	message := rsc.Outgoing[jsontext.Value]{Key: string(c.Key), Data: c.Data, Fields: fields}
+	outcome := make(chan error, 1)
+	concurrent.outcomes = append(concurrent.outcomes, outcome)
+	go func() {
+		_, err := concurrent.producer.PublishMessage(ctx, message)
+		outcome <- err
+	}()
+}
+
+func awaitPublishes() []any {
+	results := make([]any, len(concurrent.outcomes))
+	for i, outcome := range concurrent.outcomes {
+		if err := <-outcome; err != nil {
+			results[i] = describeError(err)
+		}
+	}
+	concurrent.outcomes = nil
+	return results
 }
 
 func (c *command) operate(ctx context.Context) (any, error) {

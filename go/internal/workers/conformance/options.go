@@ -85,6 +85,8 @@ func toOption(name string, value jsontext.Value) any {
 		return rsc.WithHandoffWait(decode[time.Duration](value))
 	case "publishTimeout":
 		return rsc.WithPublishTimeout(decode[time.Duration](value))
+	case "commandTimeout":
+		return rsc.WithCommandTimeout(decode[time.Duration](value))
 	case "timeout":
 		return rsc.WithTimeout(decode[time.Duration](value))
 	default:

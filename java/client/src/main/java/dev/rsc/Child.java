@@ -163,8 +163,8 @@ final class Child {
     }
 
     /**
-     * @param <T> the type of the answer: a list of results for a publish, a list of {@link Delivery} for dead letters,
-     *     and otherwise {@link JsonNode}
+     * @param <T> the type of the answer: {@link PublishCall.Answer} for a publish, a list of {@link Delivery} for dead
+     *     letters, and otherwise {@link JsonNode}
      */
     <T> CompletableFuture<T> request(long id, byte[] frame) {
         var reply = new CompletableFuture<T>();
@@ -307,7 +307,7 @@ final class Child {
     private void dispatch(FrameReader frame) throws IOException {
         switch (frame.kind()) {
             case Wire.CALL_FRAME -> startCall(frame);
-            case Wire.PUBLISHED_FRAME -> answer(frame.int64(), PublishCall.readResults(frame));
+            case Wire.PUBLISHED_FRAME -> answer(frame.int64(), PublishCall.readAnswer(frame));
             case Wire.DEAD_LETTERS_FRAME -> answer(frame.int64(), Delivery.readList(frame));
             case Wire.JSON_FRAME -> dispatch(frame.json());
             default -> throw new IOException("unknown frame of kind " + frame.kind());

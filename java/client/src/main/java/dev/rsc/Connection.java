@@ -1,7 +1,6 @@
 package dev.rsc;
 
 import java.util.HashMap;
-import java.util.List;
 import java.util.Map;
 import java.util.Set;
 import java.util.concurrent.CompletableFuture;
@@ -11,8 +10,8 @@ import java.util.concurrent.locks.ReentrantLock;
 
 /** Opens a producer or a group's client in the child on demand, and again after that child has ended. */
 final class Connection implements AutoCloseable {
-    /** A client in a child. */
-    record Session(Child child, long id) {}
+    /** A client in a child. Only a producer uses its {@code stamps}. */
+    record Session(Child child, long id, Stamps stamps) {}
 
     private final String type;
     private final Map<String, Object> names;
@@ -23,7 +22,7 @@ final class Connection implements AutoCloseable {
     /** It is kept after a failed attempt, so that the next one need not start a process. */
     private Child child;
 
-    private Session session;
+    private volatile Session session;
     private volatile RscException lastFailure;
     private boolean isClosed;
 
@@ -44,7 +43,7 @@ final class Connection implements AutoCloseable {
             }
             var running = runningChild();
             if (session == null) {
-                var opened = new Session(running, running.nextId());
+                var opened = new Session(running, running.nextId(), new Stamps());
                 Wire.await(running.request(opened.id(), type, openingBody()));
                 session = opened;
             }
@@ -55,6 +54,12 @@ final class Connection implements AutoCloseable {
         } finally {
             lock.unlock();
         }
+    }
+
+    /** Like {@link #open}, but does not queue behind other callers if the client is open. */
+    Session current() {
+        var opened = session;
+        return opened == null || opened.child().hasFailed() ? open() : opened;
     }
 
     /** Checks the servers in a producer's settings, without opening the client. */
@@ -96,11 +101,16 @@ final class Connection implements AutoCloseable {
         return track(current.child().request(requestType, withClient));
     }
 
-    /** Like {@link #request}, for a producer's call. */
-    CompletableFuture<List<BatchPublishException.Result>> publish(PublishCall call) {
+    /** Like {@link #request}, for a producer's call that was made in the session {@code madeIn}. */
+    CompletableFuture<PublishCall.Answer> publish(PublishCall call, Session madeIn, Stamps.Stamp stamp) {
         var current = open();
+        if (current != madeIn) {
+            // The earlier calls have failed with that child, so this one would overtake their retries.
+            var reason = "message not published: the rsc child process has ended";
+            throw new UnavailableException(reason, /* isRetryable= */ true);
+        }
         var id = current.child().nextId();
-        return track(current.child().request(id, call.toFrame(id, current.id())));
+        return track(current.child().request(id, call.toFrame(id, current.id(), stamp)));
     }
 
     private <T> CompletableFuture<T> track(CompletableFuture<T> reply) {

@@ -24,11 +24,14 @@ final class PublishCall {
     /** @param data the encoded payload, or {@code null} */
     private record Encoded(OutgoingMessage message, byte[] data) {}
 
+    /** @param failureCount that of the producer, for {@link Stamps} */
+    record Answer(long failureCount, List<BatchPublishException.Result> results) {}
+
     private final List<Encoded> messages = new ArrayList<>();
     private final byte[] traceparent;
     private final byte[] tracestate;
-    /** It starts with the two IDs and the number of messages. */
-    private long bodyBytes = 2 * Long.BYTES + Integer.BYTES;
+    /** It starts with the two IDs, the stamp and the number of messages. */
+    private long bodyBytes = 4 * Long.BYTES + Integer.BYTES;
 
     /** @throws InvalidMessageException if a payload cannot be encoded, or the messages do not fit into one call */
     PublishCall(List<OutgoingMessage> outgoing, Codec codec) {
@@ -101,8 +104,9 @@ final class PublishCall {
         return bodyBytes + MESSAGE_OVERHEAD * messages.size();
     }
 
-    byte[] toFrame(long id, long client) {
+    byte[] toFrame(long id, long client, Stamps.Stamp stamp) {
         var frame = Wire.startFrame(Wire.PUBLISH_FRAME, (int) bodyBytes).putLong(id).putLong(client);
+        frame.putLong(stamp.seen()).putLong(stamp.seenByAll());
         write(frame, traceparent);
         write(frame, tracestate);
         frame.putInt(messages.size());
@@ -134,15 +138,16 @@ final class PublishCall {
         }
     }
 
-    /** Reads the result of each message from a {@code published} frame. */
-    static List<BatchPublishException.Result> readResults(FrameReader frame) throws IOException {
+    /** Reads what follows the ID in a {@code published} frame. */
+    static Answer readAnswer(FrameReader frame) throws IOException {
+        long failureCount = frame.int64();
         int count = frame.int32();
         var results = new ArrayList<BatchPublishException.Result>(count);
         var streamKeys = new HashMap<Integer, String>();
         for (int index = 0; index < count; index++) {
             results.add(readResult(frame, streamKeys));
         }
-        return results;
+        return new Answer(failureCount, results);
     }
 
     /** @param streamKeys those of the frame's earlier results, by shard */

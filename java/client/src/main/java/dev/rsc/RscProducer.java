@@ -144,17 +144,32 @@ public final class RscProducer implements AutoCloseable {
 
     private CompletableFuture<List<BatchPublishException.Result>> send(List<OutgoingMessage> messages) {
         var call = new PublishCall(messages, codec);
+        try {
+            var session = connection.current();
+            try (var unsent = session.stamps().begin()) {
+                return sendWithinWindow(call, session, unsent);
+            }
+        } catch (PublishException notSent) {
+            throw notSent;
+        } catch (RscException | IllegalStateException notConnected) {
+            throw new PublishException(notConnected);
+        }
+    }
+
+    private CompletableFuture<List<BatchPublishException.Result>> sendWithinWindow(
+            PublishCall call, Connection.Session session, Stamps.Unsent unsent) {
         var count = call.size();
         var permits = (int) Math.min(call.bytes(), WINDOW_BYTES);
         window.acquireUninterruptibly(permits);
         try {
-            return connection.publish(call).handle((results, error) -> {
+            return connection.publish(call, session, unsent.stamp()).handle((answer, error) -> {
                 window.release(permits);
-                return error == null ? results : failAll(count, error.getCause());
+                if (error != null) {
+                    return failAll(count, error.getCause());
+                }
+                session.stamps().noteFailures(answer.failureCount());
+                return answer.results();
             });
-        } catch (RscException | IllegalStateException notConnected) {
-            window.release(permits);
-            throw new PublishException(notConnected);
         } catch (RuntimeException | Error notSent) {
             window.release(permits);
             throw notSent;

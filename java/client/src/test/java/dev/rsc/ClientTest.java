@@ -349,6 +349,25 @@ class ClientTest {
     }
 
     @Test
+    void publishThatWaitsForRoomFailsWithTheChild() throws InterruptedException {
+        producer.start();
+        signal("STOP");
+        var first = producer.publishAsync("a", new byte[16 << 20]);
+        var waiting = new CompletableFuture<CompletableFuture<Published>>();
+        var caller = Thread.ofPlatform().start(() -> waiting.complete(producer.publishAsync("a", new Order(2))));
+        while (Stream.of(caller.getStackTrace()).noneMatch(frame -> frame.getMethodName().equals("sendWithinWindow"))) {
+            Thread.sleep(10);
+        }
+
+        child().orElseThrow().destroyForcibly();
+
+        assertInstanceOf(IndeterminateException.class, assertThrows(CompletionException.class, first::join).getCause());
+        var failure = assertThrows(CompletionException.class, waiting.join()::join).getCause();
+        assertTrue(assertInstanceOf(UnavailableException.class, failure).isRetryable());
+        producer.publish("a", new Order(1));
+    }
+
+    @Test
     void programThatCannotRunNamesTheSetting(@TempDir Path directory) throws IOException {
         var program = directory.resolve("rsc");
         var missing = assertThrows(

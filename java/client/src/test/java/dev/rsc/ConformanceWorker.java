@@ -26,6 +26,10 @@ final class ConformanceWorker {
     private static final ObjectMapper JSON = new ObjectMapper();
     private static final AtomicLong CALLS = new AtomicLong();
     private static final CompletableFuture<RscConsumer> CONSUMER = new CompletableFuture<>();
+    /** The outcomes of the calls that the worker has made without waiting for them. */
+    private static final List<CompletableFuture<Object>> OUTCOMES = new ArrayList<>();
+
+    private static RscProducer sharedProducer;
 
     private ConformanceWorker() {}
 
@@ -40,6 +44,8 @@ final class ConformanceWorker {
                         return;
                     }
                     case "publish" -> log("reply", publish(command));
+                    case "beginPublish" -> log("reply", beginPublish(command));
+                    case "awaitPublishes" -> log("reply", awaitPublishes());
                     default -> log("reply", callGroup(command));
                 }
             } catch (BatchPublishException error) {
@@ -203,6 +209,32 @@ final class ConformanceWorker {
         try (var producer = configure(RscProducer.builder(command.path("stream").asText("orders")), command).build()) {
             return messages.size() == 1 ? List.of(producer.publish(messages.get(0))) : producer.publishBatch(messages);
         }
+    }
+
+    private static Object beginPublish(JsonNode command) throws Exception {
+        if (sharedProducer == null) {
+            sharedProducer = configure(RscProducer.builder("orders"), command).build();
+        }
+        var message = OutgoingMessage.of(command.get("key").binaryValue(), command.get("data"))
+                .withField("padding", new byte[command.get("padding").asInt()]);
+        // Even `publishAsync` blocks while the producer has no room.
+        OUTCOMES.add(CompletableFuture.supplyAsync(() -> outcomeOf(message), Thread::startVirtualThread));
+        return Map.of();
+    }
+
+    private static Object outcomeOf(OutgoingMessage message) {
+        try {
+            sharedProducer.publish(message);
+            return null;
+        } catch (PublishException error) {
+            return Map.of("class", classOf(error), "isRetryable", error.isRetryable());
+        }
+    }
+
+    private static Object awaitPublishes() {
+        var results = OUTCOMES.stream().map(CompletableFuture::join).toList();
+        OUTCOMES.clear();
+        return results;
     }
 
     private static Object callGroup(JsonNode command) throws Exception {
