@@ -53,11 +53,12 @@ pub(crate) async fn check_health(state: &AppState, streams: &Streams) -> Health 
 async fn check(state: &AppState, streams: &Streams) -> (Health, InstanceState) {
     let coordinator = &state.coordinator;
     let allows = |stream: &str| streams.allows(stream);
-    let ((), groups, ready, replica_shortfalls) = tokio::join!(
+    let ((), groups, ready, replica_shortfalls, isolation_problem) = tokio::join!(
         coordinator.refresh_lag(allows),
         tokio::time::timeout(GROUPS_TIMEOUT, coordinator.queries().health(&allows)),
         check_ready(state),
-        tokio::time::timeout(READY_TIMEOUT, coordinator.health().replica_shortfalls())
+        tokio::time::timeout(READY_TIMEOUT, coordinator.health().replica_shortfalls()),
+        tokio::time::timeout(READY_TIMEOUT, coordinator.health().isolation_problem())
     );
     let replica_shortfalls = replica_shortfalls.unwrap_or_default();
     let groups = match groups {
@@ -168,6 +169,7 @@ async fn check(state: &AppState, streams: &Streams) -> (Health, InstanceState) {
         unsampled_groups,
         memory_problems: lag.memory_problems,
         persistence_problems: coordinator.persistence_problems(),
+        isolation_problem: isolation_problem.unwrap_or_default(),
         missing,
         unreplicated_groups,
     };

@@ -221,6 +221,14 @@ error_codes! {
     /// message, and repeat the request. For data that you can throw away, set `redis.allow-data-loss`. A
     /// stream that has a shard in Redis is never refused.
     RedisNotDurable = ("REDIS_NOT_DURABLE", 422, CallOperator),
+    /// The deployment's first stream was not created, because its Redis passwords open another deployment's
+    /// streams.
+    ///
+    /// The other deployment uses database 0 of the same server, which every Redis user can reach. First delete
+    /// this deployment's Redis users. Then give it a server of its own, or move the other deployment to another
+    /// database. A deployment that has a group is never refused, and neither is a stream that has a shard in
+    /// Redis.
+    RedisNotIsolated = ("REDIS_NOT_ISOLATED", 422, CallOperator),
     /// There were too many failed logins from this address, or mutations by this user.
     ///
     /// The limits are under `security.rate-limit`. Behind a proxy all callers share one address,

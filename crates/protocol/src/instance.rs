@@ -48,6 +48,10 @@ pub struct Health {
     /// are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub persistence_problems: Vec<crate::problems::Problem>,
+    /// A warning that this deployment's Redis users can reach another deployment in database 0. It does not
+    /// affect `status`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub isolation_problem: Option<crate::problems::Problem>,
     /// Metadata keys that are in the index but do not exist.
     pub missing: Vec<String>,
     /// Groups on this instance whose grants are withheld until the replicas of Redis have

@@ -218,6 +218,8 @@ open_enum! {
         /// A Redis master would lose messages in a crash or a restart, or has lately lost metadata. Only
         /// health lists this.
         RedisPersistence,
+        /// This deployment's Redis users can reach another deployment in database 0. Only health lists this.
+        RedisIsolation,
         /// Shards refuse new messages, because the group's backlog or dead letters would fill Redis.
         ShardFull,
         /// The metadata cannot be read or written, so the group rejects heartbeats. As a warning, only the

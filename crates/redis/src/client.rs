@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use crate::connection::claim::Claim;
 use crate::connection::pool::{ConnectionRole, Node};
-use crate::connection::reconnect::{Deadlines, Reply, pad_replies};
+use crate::connection::reconnect::{Connection, Deadlines, Reply, pad_replies};
 use crate::connection::replica_policy::{OnlyMaster, ReplicaPolicy, ReplicaWait};
 use crate::connection::replication::{NodeReplies, Replicated};
 use crate::error::{CommandError, RedisClientError, ServerError};
@@ -236,6 +236,16 @@ impl RedisClient {
             RedisClient::Cluster(cluster) => &cluster.dialer,
         };
         *dialer.expected_claim.lock() = claim;
+    }
+
+    /// Creates a connection with the same login that stays in database 0, unless that is this client's database.
+    ///
+    /// It opens on first use.
+    #[must_use]
+    pub fn connection_to_database_0(&self) -> Option<Arc<Connection>> {
+        let RedisClient::Single(node) = self else { return None };
+        let connection = || Connection::quiet(Arc::new(node.dialer.for_database_0()), node.target.clone());
+        (node.dialer.login.database != 0).then(|| Arc::new(connection()))
     }
 
     /// Returns the name of the server that owns `key`: its address, or its name at the sentinels.

@@ -185,6 +185,11 @@ function groupCells(group, receivedAt) {
   ];
 }
 
+/** @param {Api.Problem} problem */
+function warningLine({ title, detail, nextStep }) {
+  return h("p", { class: "warning" }, `${title}. ${detail}`, nextStep && ` ${nextStep.text}.`);
+}
+
 /** @param {Api.Health} health */
 function instancePanel(health) {
   return h(
@@ -197,9 +202,8 @@ function instancePanel(health) {
       badge(health.status, HEALTH_KINDS[health.status]),
     ),
     health.reason && errorLine(health.reason),
-    health.persistenceProblems?.map(({ title, detail, nextStep }) =>
-      h("p", { class: "warning" }, `${title}. ${detail}`, nextStep && ` ${nextStep.text}.`),
-    ),
+    health.persistenceProblems?.map(warningLine),
+    health.isolationProblem && warningLine(health.isolationProblem),
     health.store.replicaWarnings?.map(({ message }) => errorLine(message)),
     h(
       "dl",

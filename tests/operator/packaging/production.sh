@@ -163,12 +163,16 @@ expect 'only the group' as billing rsc retry order-events other --key bad --yes
 step Staging operations/setups.md
 eventually 'status 200' curl -sS --cacert ~/staging/coordinator-ca.crt -w ' status %{http_code}' \
   "https://localhost:$staging_port/readyz"
+# The first deployment is in database 0, so the second one may only go on with a stream that it already has.
+expect REDIS_NOT_ISOLATED as ../staging/operator rsc create order-events staging --shards 1
+admin -n 1 XGROUP CREATE order-events:0 staging 0 MKSTREAM
 as ../staging/operator rsc create order-events staging --shards 1
 as ../staging/app rsc produce order-events --count 3
 as ../staging/app rsc consume order-events staging --discard --count 3
 expect '^3$' admin -n 1 XLEN order-events:0
 expect '^0$' count_messages
-expect 'error: 0, warning: 0' rsc doctor --config ~/staging/rsc.toml
+expect 'error: 0, warning: 1' rsc doctor --config ~/staging/rsc.toml
+expect 'can reach another deployment' as ../staging/operator rsc health
 expect 'keys in database 1' rsc doctor --config ~/rsc/rsc.toml
 expect NOPERM redis_as ~/rsc/app.env SELECT 1
 expect NOPERM redis_as ~/staging/app.env SELECT 2

@@ -27,7 +27,7 @@ use rsc_store::{MutexToken, ReadResult, StoreError, StreamSettings, report_progr
 
 use super::controls::check_limits;
 use super::reserve::{self, Reservation, Template};
-use super::{GroupAdmin, default_retention, durability, former_count, seek_plan};
+use super::{GroupAdmin, default_retention, durability, former_count, isolation, seek_plan};
 use crate::admin::validate::check_request;
 use crate::health::blocked;
 use crate::metrics;
@@ -254,6 +254,7 @@ async fn create_locked(admin: &GroupAdmin, plan: &CreatePlan, stream_token: Mute
 async fn check_first_groups(storage: &Storage, plan: &CreatePlan) -> Result<u32> {
     let group = plan.groups.first().ok_or_else(CoordinatorError::internal)?;
     let shard_count = former_count::shard_count_of_first(storage, group, plan.shard_count).await?;
+    isolation::ensure_isolated(storage, group, shard_count).await?;
     durability::ensure_durable(storage, group, shard_count).await?;
     Ok(shard_count)
 }

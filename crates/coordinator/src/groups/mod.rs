@@ -6,6 +6,7 @@ mod default_retention;
 pub(crate) mod durability;
 mod former_count;
 mod give_up_order;
+pub(crate) mod isolation;
 mod reserve;
 mod seek_plan;
 

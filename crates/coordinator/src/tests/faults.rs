@@ -371,6 +371,10 @@ impl RedisNodes for FaultyStore {
         self.intercept("key_memory", self.inner_messages().key_memory(key)).await
     }
 
+    async fn claim_in_database_0(&self) -> Result<Option<String>, StoreError> {
+        self.inner_messages().claim_in_database_0().await
+    }
+
     fn node_of(&self, key: &str) -> Option<String> {
         self.inner_messages().node_of(key)
     }

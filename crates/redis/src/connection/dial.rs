@@ -123,6 +123,16 @@ impl Drop for Driver {
 impl Dialer {
     /// Returns a dialer for the same servers, whose connections deliver messages to `inbox`.
     pub(super) fn for_subscriptions(&self, inbox: Inbox) -> Self {
+        Dialer { inbox: Some(inbox), ..self.for_same_servers() }
+    }
+
+    /// Returns a dialer for the same servers, whose connections select no database.
+    pub(crate) fn for_database_0(&self) -> Self {
+        Dialer { login: Login { database: 0, ..self.login.clone() }, ..self.for_same_servers() }
+    }
+
+    /// Copies the settings, without the scripts and without what this dialer's connections have learnt.
+    fn for_same_servers(&self) -> Self {
         Dialer {
             login: self.login.clone(),
             client_name: self.client_name.clone(),
@@ -136,7 +146,7 @@ impl Dialer {
             probe_cache: Mutex::default(),
             leader: Mutex::default(),
             confirmed_offsets: Mutex::default(),
-            inbox: Some(inbox),
+            inbox: None,
             ..*self
         }
     }

@@ -36,6 +36,13 @@ pub trait RedisNodes: Send + Sync + 'static {
     /// Also fails if `MEMORY USAGE` is denied.
     async fn key_memory(&self, key: &str) -> Result<u64, StoreError>;
 
+    /// Returns the ID of the deployment that has claimed database 0, if this store uses another database and
+    /// its login can read that claim (protocol: "Deployments").
+    ///
+    /// # Errors
+    /// Fails if Redis is unavailable.
+    async fn claim_in_database_0(&self) -> Result<Option<String>, StoreError>;
+
     /// Returns the name of the master that owns `key`, according to the cached topology.
     fn node_of(&self, key: &str) -> Option<String>;
 

@@ -45,7 +45,9 @@ use parking_lot::Mutex;
 use redis::{Cmd, ToRedisArgs, Value};
 use rsc_group_core::StoreVersion;
 use rsc_protocol::keys::Keys;
-use rsc_redis::{CommandError, ConnectionRole, Deployment, IoRuntime, RedisClient, SettingsError};
+use rsc_redis::{
+    CommandError, Connection, ConnectionRole, Deployment, IoRuntime, RedisClient, SettingsError,
+};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tracing::Instrument;
@@ -68,6 +70,8 @@ use crate::progress::report_progress;
 pub struct RedisStore {
     keys: Keys,
     client: RedisClient,
+    /// `None` if that is the store's own database.
+    database_0: Option<Arc<Connection>>,
     mutex_ttl: String,
     max_metadata_bytes: String,
     page_permits: Semaphore,
@@ -99,6 +103,7 @@ impl RedisStore {
             Deployment::new(&settings.validated_connection()?)?;
         Ok(RedisStore {
             keys: settings.keys.clone(),
+            database_0: client.connection_to_database_0(),
             client,
             mutex_ttl: settings.mutex_ttl.as_millis().to_string(),
             max_metadata_bytes: settings.max_metadata_bytes.to_string(),

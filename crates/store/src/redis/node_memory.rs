@@ -54,6 +54,10 @@ impl RedisNodes for RedisStore {
         Ok(optional(reply, number)?.unwrap_or(0))
     }
 
+    async fn claim_in_database_0(&self) -> Result<Option<String>, StoreError> {
+        self.read_claim_in_database_0().await
+    }
+
     fn node_of(&self, key: &str) -> Option<String> {
         self.client.owner_name(key)
     }

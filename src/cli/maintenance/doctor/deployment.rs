@@ -1,4 +1,8 @@
-//! Checks that the database is this deployment's, and names the databases that share its server.
+//! Checks that the database is this deployment's and that its users reach no other deployment.
+//! It also names the databases that share the server.
+
+use rsc_coordinator::diagnostics::offline::isolation_problem;
+use rsc_store::RedisNodes;
 
 use super::query::ServerInfo;
 use super::report::Report;
@@ -21,6 +25,11 @@ pub(super) async fn check(redis: &RedisContext, servers: &[ServerInfo], report: 
             }
             None => report.ok("deployment", &subject, "no other deployment has claimed it"),
         }
+    }
+    // The other checks report that Redis is unavailable.
+    let other_claim = redis.store.claim_in_database_0().await.unwrap_or_default();
+    if let Some(problem) = isolation_problem(id, other_claim.as_deref()) {
+        report.problem("deployment", &subject, &problem);
     }
 
     let Some(info) = servers.iter().find_map(|server| server.info.as_ref().ok()) else { return };

@@ -167,7 +167,8 @@ fn findings_of(health: &Health) -> Vec<Finding> {
             findings.push(Finding { subject, lines: problems::describe_of_group(group, [problem]) });
         }
     }
-    findings.extend(health.persistence_problems.iter().map(problems::describe_node).map(Finding::of_text));
+    let of_redis = health.persistence_problems.iter().chain(&health.isolation_problem);
+    findings.extend(of_redis.map(problems::describe_node).map(Finding::of_text));
     findings
 }
 

@@ -10,6 +10,7 @@ use rsc_protocol::problems::{Problem, ProblemKind};
 use rsc_store::{MessageStore, ShardSample, StoreError};
 use tokio::time::Instant;
 
+pub use crate::groups::isolation::isolation_problem;
 pub use crate::memory::problems::{
     ENABLE_APPEND_ONLY_FILE, eviction_problem, marked_shards_problem, memory_problem, persistence_problem,
 };
