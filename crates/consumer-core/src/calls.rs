@@ -13,7 +13,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rsc_protocol::monitoring::EntryId;
 use smallvec::SmallVec;
 
 use crate::interface::action::{Action, Cancellation, Delivered};
@@ -22,12 +21,13 @@ use crate::interface::notice::{HandlerOutcome, Notice, Work};
 use crate::interface::request::{Answer, Request};
 use crate::model::ids::{CallId, ShardId, Task, Ticket};
 use crate::model::lease::Phase;
-use crate::model::retry::Attempts;
 use crate::model::settings::BatchLimits;
 use crate::model::stored_attempts::StoredAttempts;
 use crate::schedule::{Disposition, StoredCount};
 use crate::session::{self, Session, Sessions};
-use crate::shared::attempt::{Attempt, CANCELLATION_GRACE, IMMEDIATELY, Next, OutcomeScope, REQUEUE_DELAY};
+use crate::shared::attempt::{
+    Attempt, CANCELLATION_GRACE, IMMEDIATELY, Next, OutcomeScope, REQUEUE_DELAY, StartedAttempt,
+};
 use crate::shared::process::OverdueMessage;
 use crate::shared::step::Step;
 
@@ -109,15 +109,23 @@ impl Calls {
     }
 
     /// Returns, for each shard, the messages whose attempt Redis may count as running.
-    pub(crate) fn started_attempts(&self) -> BTreeMap<ShardId, Vec<(EntryId, Attempts)>> {
+    pub(crate) fn started_attempts(&self, step: &Step<'_>) -> BTreeMap<ShardId, Vec<StartedAttempt>> {
+        let settings = &step.consumer.settings;
         let mut by_shard: BTreeMap<ShardId, Vec<_>> = BTreeMap::new();
-        let started =
-            self.calls.values().filter(|call| !matches!(call.stage, CallStage::AwaitingTurn { .. }));
-        for attempt in started.flat_map(Call::attempts) {
-            by_shard
-                .entry(attempt.taken.shard())
-                .or_default()
-                .push((attempt.id(), attempt.taken.slot.attempts));
+        for call in self.calls.values() {
+            let times_out_at = match call.stage {
+                CallStage::AwaitingTurn { .. } => continue,
+                CallStage::Storing { .. } | CallStage::Prepared => step.now + settings.handler_timeout,
+                CallStage::Running { since, .. } => since + settings.handler_timeout,
+                CallStage::Overdue(overdue) => overdue.times_out_at,
+            };
+            for attempt in call.attempts() {
+                by_shard.entry(attempt.taken.shard()).or_default().push(StartedAttempt {
+                    id: attempt.id(),
+                    earlier: attempt.taken.slot.attempts,
+                    outlives_process_until: settings.has_remote_handlers.then_some(times_out_at),
+                });
+            }
         }
         by_shard
     }
@@ -322,7 +330,12 @@ impl Calls {
             if let Some(attempt) = call.attempts.get_mut(ticket.index).and_then(Option::take) {
                 // A handler that was asked to stop may have returned without doing its work.
                 let imposed = call.imposed_outcome();
-                end_attempt(step, sessions, attempt, imposed.as_ref().unwrap_or(outcome), scope);
+                let outcome = match (&imposed, outcome) {
+                    // An interruption would free the key beside the work that goes on.
+                    (None, _) | (Some(Outcome::Interrupted(_)), Outcome::Unfinished { .. }) => outcome,
+                    (Some(imposed), _) => imposed,
+                };
+                end_attempt(step, sessions, attempt, outcome, scope);
                 scope.is_first = false;
             }
             call.open_tickets = call.open_tickets.saturating_sub(1);
@@ -552,7 +565,7 @@ impl Call {
 
     /// Cancels a handler's call if a request covers one of its messages, and it has no other key.
     fn follow_cancel_requests(&mut self, step: &mut Step<'_>, sessions: &Sessions, id: CallId) {
-        let may_cancel = self.kind == CallKind::Handler && step.consumer.settings.cancels_on_request;
+        let may_cancel = self.kind == CallKind::Handler && !step.consumer.settings.has_remote_handlers;
         let has_started = self.open_tickets > 0;
         if !may_cancel || !has_started || self.is_cancelled_on_request || mutant!(CancelIgnored) {
             return;

@@ -27,9 +27,13 @@ impl Forwarding {
     }
 
     fn start_application(&self) -> ChildGuard {
+        self.start_application_on(self.port)
+    }
+
+    fn start_application_on(&self, port: u16) -> ChildGuard {
         let requests = File::options().create(true).append(true).open(self.fixture.path("requests")).unwrap();
         let mut command = Command::new("node");
-        spawn(command.args(["tests/client/sidecar/application.mjs", &self.port.to_string()]).stdout(requests))
+        spawn(command.args(["tests/client/sidecar/application.mjs", &port.to_string()]).stdout(requests))
     }
 
     fn start_sidecar(&self, arguments: &[&str]) -> ChildGuard {
@@ -73,6 +77,22 @@ impl Forwarding {
         application.signal(Signal::USR2);
         wait_until_acked(&self.fixture.redis, 1).await;
         assert_eq!(deliveries(&self.requests(4).await, "job"), [1, 2]);
+    }
+
+    /// Checks that the second request is that of a new key, although the first message is older.
+    async fn assert_other_key_runs(&self) {
+        self.publish("other", json!([])).await;
+        assert_eq!(self.requests(2).await[1]["body"]["key"], "other");
+    }
+
+    /// Checks that the key `job` is repeated after a handler timeout of 15 s, and holds up no other key.
+    async fn assert_job_waits_out_its_timeout(&self) {
+        let _successor = self.start_sidecar(&[]);
+        self.assert_other_key_runs().await;
+        let requests = self.requests(3).await;
+        assert_eq!(deliveries(&requests, "job"), [1, 2]);
+        let waited_ms = requests[2]["atMs"].as_u64().unwrap() - requests[0]["atMs"].as_u64().unwrap();
+        assert!(waited_ms >= 14_000, "{requests:?}");
     }
 
     /// Returns the error of each key's dead letter.
@@ -226,7 +246,7 @@ async fn key_waits_out_a_gateway_timeout_in_the_next_sidecar_too() {
 }
 
 #[tokio::test]
-async fn overdue_request_retains_its_key_when_a_sidecar_joins_and_delays_no_shutdown() {
+async fn overdue_request_retains_its_key_when_a_sidecar_joins_until_its_own_exits() {
     let forwarding = Forwarding { fixture: Fixture::with_lease(2, 600_000).await, port: free_port() };
     let publish = async |shard: u32, key: &str, responses: &str| {
         let command = ["XADD", &format!("orders:{shard}"), "*", "rsc-key", key, "responses", responses];
@@ -339,7 +359,7 @@ async fn failure_counts_only_while_the_health_check_passes() {
 }
 
 #[tokio::test]
-async fn frozen_application_loses_its_shards_although_a_request_is_open() {
+async fn frozen_application_loses_its_shards_but_not_the_key_of_its_open_request() {
     let forwarding = Forwarding::new().await;
     forwarding.publish("running", json!(["hold"])).await;
     let mut application = forwarding.start_application();
@@ -351,9 +371,10 @@ async fn frozen_application_loses_its_shards_although_a_request_is_open() {
     forwarding.wait_for_member("EXPIRED").await;
 
     application.signal(Signal::CONT);
+    forwarding.assert_other_key_runs().await;
     application.signal(Signal::USR2);
     wait_until_acked(&forwarding.fixture.redis, 1).await;
-    assert_eq!(deliveries(&forwarding.requests(2).await, "running"), [1, 2]);
+    assert_eq!(deliveries(&forwarding.requests(2).await, "running"), [1]);
     assert_eq!(forwarding.dead_letters().await, BTreeMap::new());
 }
 
@@ -435,7 +456,7 @@ async fn crash_of_the_application_is_no_failure_of_any_stream() {
 }
 
 #[tokio::test]
-async fn refused_request_is_no_delivery_and_running_one_keeps_its_shard() {
+async fn refused_request_is_no_delivery_and_running_one_keeps_its_key() {
     let forwarding = Forwarding::new().await;
     forwarding.publish("running", json!(["hold"])).await;
     let mut application = forwarding.start_application();
@@ -445,11 +466,12 @@ async fn refused_request_is_no_delivery_and_running_one_keeps_its_shard() {
     let is_closed = async || tokio::net::TcpStream::connect(("127.0.0.1", forwarding.port)).await.is_err();
     wait_until("the port is closed", is_closed).await;
     forwarding.publish("refused", json!([])).await;
-    forwarding.wait_for_member("LEAVING").await;
+    forwarding.wait_for_member("EXPIRED").await;
+    assert_eq!(pending_entries(&forwarding.fixture.redis, 0).await.len(), 2);
 
     application.signal(Signal::USR2);
-    forwarding.wait_for_member("EXPIRED").await;
-    assert_eq!(pending_entries(&forwarding.fixture.redis, 0).await.len(), 1);
+    let is_acknowledged = async || pending_entries(&forwarding.fixture.redis, 0).await.len() == 1;
+    wait_until("the running message is acknowledged", is_acknowledged).await;
     let _application = forwarding.start_application();
     wait_until_acked(&forwarding.fixture.redis, 1).await;
     let requests = forwarding.requests(2).await;
@@ -486,17 +508,51 @@ async fn sigterm_drains_requests_and_publishes_until_they_end() {
 }
 
 #[tokio::test]
-async fn sidecar_leaves_its_group_before_it_exits_beside_an_overdue_request() {
+async fn sidecar_that_exits_beside_a_request_leaves_its_group_and_a_wait() {
     let forwarding = Forwarding { fixture: Fixture::with_lease(1, 600_000).await, port: free_port() };
     forwarding.publish("job", json!(["hold"])).await;
     let _application = forwarding.start_application();
-    let mut sidecar = forwarding.start_sidecar(&["--drain-timeout=100ms"]);
+    let mut sidecar = forwarding.start_sidecar(&["--drain-timeout=100ms", "--handler-timeout=15s"]);
     forwarding.requests(1).await;
     sidecar.signal(Signal::TERM);
     assert_eq!(finish(sidecar).await.0, Some(3));
 
-    let _successor = forwarding.start_sidecar(&[]);
-    assert_eq!(deliveries(&forwarding.requests(2).await, "job"), [1, 2]);
+    forwarding.assert_job_waits_out_its_timeout().await;
+}
+
+#[tokio::test]
+async fn sidecar_that_is_killed_during_its_shutdown_leaves_a_wait() {
+    let forwarding = Forwarding { fixture: Fixture::with_lease(1, 3_000).await, port: free_port() };
+    forwarding.publish("job", json!(["hold"])).await;
+    let _application = forwarding.start_application();
+    let mut sidecar = forwarding.start_sidecar(&["--handler-timeout=15s"]);
+    forwarding.requests(1).await;
+    sidecar.signal(Signal::TERM);
+    let interrupted_with_delay = ":waiting-1-0-0-0-0-";
+    let is_stored =
+        async || pending_entries(&forwarding.fixture.redis, 0).await[0].1.contains(interrupted_with_delay);
+    wait_until("the stop is stored", is_stored).await;
+    drop(sidecar);
+
+    forwarding.assert_job_waits_out_its_timeout().await;
+}
+
+#[tokio::test]
+async fn sidecar_that_exits_while_its_health_check_fails_leaves_a_wait() {
+    let forwarding = Forwarding { fixture: Fixture::with_lease(1, 600_000).await, port: free_port() };
+    forwarding.publish("job", json!(["hold"])).await;
+    let _application = forwarding.start_application();
+    let health_port = free_port();
+    let checked = forwarding.start_application_on(health_port);
+    let health = format!("--health-url=http://127.0.0.1:{health_port}/health");
+    let mut sidecar = forwarding.start_sidecar(&[&health, "--drain-timeout=100ms", "--handler-timeout=15s"]);
+    forwarding.requests(1).await;
+    drop(checked);
+    forwarding.wait_for_member("EXPIRED").await;
+    sidecar.signal(Signal::TERM);
+    assert_eq!(finish(sidecar).await.0, Some(3));
+
+    forwarding.assert_job_waits_out_its_timeout().await;
 }
 
 #[tokio::test]

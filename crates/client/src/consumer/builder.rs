@@ -167,11 +167,12 @@ impl ConsumerBuilder {
         self
     }
 
-    /// Lets calls finish although a request asks to cancel them, because the handler could not pass that on.
+    /// Declares that the handlers' work runs in another process, which hears of no cancellation and outlives
+    /// this one (protocol: "Remote handlers").
     #[doc(hidden)]
-    pub fn without_cancel_requests(mut self) -> Self {
-        self.options.core.cancels_on_request = false;
-        self
+    pub fn with_remote_handlers(mut self) -> Self {
+        self.options.core.has_remote_handlers = true;
+        self.without_will()
     }
 
     /// Logs only the part of a handler's error that `select` returns. The stored error stays complete.

@@ -137,13 +137,13 @@ fn apply(step: &mut Step<'_>, sessions: &mut Sessions, calls: &mut Calls, event:
             sessions.touch_all(step.consumer);
         }
         Event::ShardLost { shard } => sessions.lose(step, shard),
-        Event::Suspended => sessions.iter_mut().for_each(|session| session.abandon_handlers(step)),
+        Event::Suspended => sessions.iter_mut().for_each(|session| session.suspend(step)),
         // The first reason to stop is the one that counts.
         Event::StopRequested | Event::ApplicationCrashed if step.consumer.stopping_since.is_some() => {}
         Event::StopRequested => {
             step.consumer.stopping_since = Some(step.now);
             step.consumer.is_stop_requested = true;
-            let mut started = calls.started_attempts();
+            let mut started = calls.started_attempts(step);
             for session in sessions.iter_mut() {
                 let started = started.remove(&session.state.id.shard).unwrap_or_default();
                 session.store_stop_notice(step, started);

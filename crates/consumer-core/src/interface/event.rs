@@ -43,7 +43,8 @@ pub enum Event<'a> {
         shard: u32,
     },
     /// The application has suspended the consumer, and wants the calls of all drains cancelled. They retain
-    /// no keys, because the application may be frozen.
+    /// no keys, because the application may be frozen. The calls of
+    /// [remote handlers](crate::Settings::has_remote_handlers) go on instead, and do retain their keys.
     Suspended,
     /// The application has asked the consumer to stop. The member's shards are revoked separately.
     StopRequested,

@@ -53,8 +53,9 @@ pub struct Settings {
     /// memory, and usually a thread or a connection.
     pub max_overdue: usize,
     pub handler_timeout: Duration,
-    /// False if a handler cannot hear of a cancellation, so that its success has to count.
-    pub cancels_on_request: bool,
+    /// Whether the handlers' work runs in another process, which hears of no cancellation and outlives this one
+    /// (protocol: "Remote handlers").
+    pub has_remote_handlers: bool,
     pub retry_delay: Duration,
     pub max_retry_delay: Duration,
     pub retry_for: Option<Duration>,
@@ -83,7 +84,7 @@ impl Default for Settings {
             max_buffer_bytes: 64 << 20,
             max_overdue: 1_000,
             handler_timeout: Duration::from_secs(300),
-            cancels_on_request: true,
+            has_remote_handlers: false,
             retry_delay: Duration::from_millis(250),
             max_retry_delay: Duration::from_secs(30),
             retry_for: None,
@@ -120,10 +121,11 @@ impl Settings {
 
     /// Returns whether a shutdown waits for the calls that retain their keys.
     ///
-    /// Without `handoff_wait`, only overdue calls do that. Their results no longer count, and they may never end.
+    /// Without `handoff_wait` or remote handlers, only overdue calls do that. Their results no longer count, and
+    /// they may never end.
     #[must_use]
     pub fn stop_awaits_retained_keys(&self) -> bool {
-        self.handoff_wait.is_some()
+        self.handoff_wait.is_some() || self.has_remote_handlers
     }
 
     /// Returns the most memory that a batch of keys which are not fresh may use, in bytes.

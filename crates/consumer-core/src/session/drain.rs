@@ -19,6 +19,8 @@ use crate::shared::step::RECHECK_INTERVAL;
 
 /// How long a handoff waits for acknowledgements once no handler is running.
 const HANDOFF_ACK_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a suspended consumer waits for remote handlers, so that short calls need no record.
+const SUSPENSION_HANDOFF_WAIT: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub(super) struct Drain {
@@ -26,6 +28,8 @@ pub(super) struct Drain {
     since: Duration,
     /// Whether the consumer had found Redis unusable when the drain began.
     lacks_redis: bool,
+    /// Whether a suspension has limited the wait to [`SUSPENSION_HANDOFF_WAIT`].
+    is_hurried: bool,
     /// When to compute the deadline again, which visits every running key.
     check_at: Duration,
     /// The calls that retain their keys, until their record is stored.
@@ -61,6 +65,7 @@ impl Drain {
             state: State::AwaitingCalls,
             since: now,
             lacks_redis,
+            is_hurried: false,
             check_at: now,
             handoff: None,
             has_failed_to_retain: false,
@@ -70,6 +75,11 @@ impl Drain {
     /// Begins again for a shard that was granted back and revoked while this drain had a request in flight.
     pub(super) fn restart(&mut self, now: Duration, lacks_redis: bool) {
         *self = Drain { state: self.state, ..Drain::new(now, lacks_redis) };
+    }
+
+    /// Has the running calls retain their keys soon, whatever `handoff_wait` is.
+    pub(super) fn hurry(&mut self) {
+        self.is_hurried = true;
     }
 
     /// Cancels the handlers if the drain has taken too long, even while it waits for Redis.
@@ -163,7 +173,9 @@ impl Drain {
     }
 
     fn is_handoff_due(&self, context: &Context<'_>) -> bool {
-        let due = match (context.lease().cancelled_at, context.settings().handoff_wait) {
+        let suspension_wait = self.is_hurried.then_some(SUSPENSION_HANDOFF_WAIT);
+        let handoff_wait = context.settings().handoff_wait.into_iter().chain(suspension_wait).min();
+        let due = match (context.lease().cancelled_at, handoff_wait) {
             (None, None) => return false,
             (None, Some(wait)) => self.since + wait,
             // A consumer that is stopping keeps the shard instead, because the calls end with its process.

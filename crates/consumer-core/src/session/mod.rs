@@ -77,10 +77,8 @@ use crate::interface::notice::{Notice, Work};
 use crate::interface::request::{Answer, Request};
 use crate::model::ids::{CallId, RequestId, SessionId, Task};
 use crate::model::lease::{Lease, Phase, SessionEnd};
-use crate::model::retry::Attempts;
-use crate::model::stored_attempts::StoredAttempts;
 use crate::model::watermarks::Watermarks;
-use crate::shared::attempt::{Attempt, Next};
+use crate::shared::attempt::{Attempt, Next, StartedAttempt};
 use crate::shared::step::{Shared, Step};
 
 /// How long `on_assigned` may keep running after its member has terminated.
@@ -215,13 +213,27 @@ impl Session {
                 None => tasks.drain = Some(Drain::new(context.now, lacks_redis)),
             }
         }
-        if obstacle.is_some() {
-            self.abandon_handlers(step);
+        match obstacle {
+            Some(Obstacle::Suspension) => self.suspend(step),
+            Some(Obstacle::Redis) => self.abandon_handlers(step),
+            None => {}
+        }
+    }
+
+    /// Stops waiting for the calls of a drain.
+    ///
+    /// A remote handler would go on despite a cancellation, so it keeps its key, and its result counts.
+    pub(super) fn suspend(&mut self, step: &mut Step<'_>) {
+        if !step.consumer.settings.has_remote_handlers {
+            return self.abandon_handlers(step);
+        }
+        if let Some(drain) = &mut self.open(step).0.drain {
+            drain.hurry();
         }
     }
 
     /// Like [`Self::cancel_handlers`], and lets their keys move on even if the calls do not end.
-    pub(super) fn abandon_handlers(&mut self, step: &mut Step<'_>) {
+    fn abandon_handlers(&mut self, step: &mut Step<'_>) {
         let mut context = self.context(step);
         context.cancel_handlers();
         if context.lease().cancelled_at.is_some() {
@@ -252,18 +264,18 @@ impl Session {
 
     /// Stores that a stop was requested, because a supervisor may kill the process before its calls end. The
     /// next owner would then count a crash for the `started` attempts, and for the messages that were only read.
-    pub(super) fn store_stop_notice(&mut self, step: &mut Step<'_>, started: Vec<(EntryId, Attempts)>) {
+    pub(super) fn store_stop_notice(&mut self, step: &mut Step<'_>, started: Vec<StartedAttempt>) {
         let mut context = self.context(step);
         if started.is_empty() {
             // The drain follows at once, and stores the attempts itself.
             return;
         }
-        let started_ids: BTreeSet<EntryId> = started.iter().map(|(id, _)| *id).collect();
+        let started_ids: BTreeSet<EntryId> = started.iter().map(|attempt| attempt.id).collect();
         let mut waiting = context.shard().buffer.miscounted();
         waiting.retain(|(id, _)| !started_ids.contains(id));
-        let policy = context.rules().policy;
+        let rules = context.rules();
         let mut stored: Vec<_> =
-            started.iter().map(|(id, attempts)| (*id, StoredAttempts::stopping(attempts, &policy))).collect();
+            started.iter().map(|attempt| (attempt.id, attempt.stored_at_stop(&rules))).collect();
         stored.extend(context.stored_as_waiting(&waiting));
         stored.retain(|(id, _)| context.may_store_result(*id));
         if !stored.is_empty() {

@@ -12,6 +12,7 @@ use crate::interface::event::{FailureKind, Outcome};
 use crate::interface::notice::{Consequence, FailedAttempt, HandlerOutcome, Notice};
 use crate::model::entry::Entry;
 use crate::model::retry::{AttemptEnd, Attempts, RetryPolicy};
+use crate::model::stored_attempts::StoredAttempts;
 use crate::schedule::{
     self, Disposition, FailingTime, Failure, Isolation, Scheduler, Slot, StoredCount, Taken,
 };
@@ -77,6 +78,29 @@ pub(crate) struct Attempt {
     /// Whether the message is the first of its call, whose success stands for that of the batch.
     leads_call: bool,
     started_at: Duration,
+}
+
+/// An attempt that Redis may count as running.
+#[derive(Debug)]
+pub(crate) struct StartedAttempt {
+    pub(crate) id: EntryId,
+    /// The attempts before it.
+    pub(crate) earlier: Attempts,
+    /// Until when its work may go on without this process. Only a remote handler's does.
+    pub(crate) outlives_process_until: Option<Duration>,
+}
+
+impl StartedAttempt {
+    /// Returns what the shard's next owner has to find if the process is killed during a requested stop.
+    pub(crate) fn stored_at_stop(&self, rules: &Rules) -> StoredAttempts {
+        let Some(retry_at) = self.outlives_process_until.filter(|until| *until > rules.now) else {
+            return StoredAttempts::stopping(&self.earlier, &rules.policy);
+        };
+        let mut attempts = self.earlier;
+        attempts.record(AttemptEnd::Interrupted);
+        attempts.retry_at = retry_at;
+        StoredAttempts::waiting(&attempts, &rules.policy, rules.now)
+    }
 }
 
 impl OutcomeScope {

@@ -7,6 +7,7 @@ mod cancels;
 mod held_keys;
 mod idle;
 mod lost_writes;
+mod remote_handlers;
 mod requests;
 mod service;
 
@@ -92,6 +93,7 @@ struct World {
     /// For the consumers that start from now on.
     max_deliveries: Option<u64>,
     handoff_wait: Option<Duration>,
+    has_remote_handlers: bool,
     order: Order,
     /// Whether all keys begin with `acme:`, which makes `acme` their tenant.
     has_tenant: bool,
@@ -117,6 +119,7 @@ impl World {
             tenant_separator: self.has_tenant.then(|| ":".to_owned()),
             max_buffer_bytes: self.max_buffer_bytes.unwrap_or(Settings::default().max_buffer_bytes),
             handoff_wait: self.handoff_wait,
+            has_remote_handlers: self.has_remote_handlers,
             ..Settings::default()
         };
         let prefix = if self.has_tenant { "acme:" } else { "" };

@@ -40,7 +40,7 @@ pub(super) struct Application {
     address: String,
     secret: Option<Secret>,
     health: Option<Arc<HealthCheck>>,
-    handler_timeout: Duration,
+    pub(super) handler_timeout: Duration,
     /// The running requests.
     running: Counter,
     /// The number of responses so far.
@@ -135,15 +135,14 @@ impl Application {
         let request = self.request(target, exchange.message)?;
         let secret = self.secret.as_ref().map(Secret::expose);
         let responses_before = self.responses.load(Ordering::Relaxed);
-        let sent_at = Instant::now();
+        let deadline = exchange.deadline;
         match exchange.send(&self.connections, request).await {
             Ok(response) => {
                 self.responses.fetch_add(1, Ordering::Relaxed);
                 if let Some(delivery) = &mut delivery {
                     delivery.record_status(response.status());
                 }
-                let time_left = self.handler_timeout.saturating_sub(sent_at.elapsed());
-                let result = response::interpret(response, secret, time_left).await;
+                let result = response::interpret(response, secret, deadline.time_left()).await;
                 exchange.finish();
                 match result {
                     Err(error) if error.is::<CutOff>() => Err(self.explain_break(error.to_string()).await),
@@ -198,13 +197,9 @@ impl Application {
         let mut unavailable = self.unavailable.subscribe();
         loop {
             let reason = unavailable.borrow_and_update().clone();
-            let is_frozen = self.health.as_ref().is_some_and(|health| health.is_frozen());
             match reason {
-                // A drain would wait for each open request until its handler timeout.
-                Some(reason) if is_frozen => consumer.suspend(reason),
-                // An application that shuts down closes its port but finishes its requests, and the next
-                // owner must not run beside them. The requests to one that crashed have already ended.
-                Some(reason) => consumer.drain_and_suspend(reason),
+                // The application may be busy, or finishing its requests, so the open ones retain their keys.
+                Some(reason) => consumer.suspend(reason),
                 None => consumer.resume(),
             }
             let _ = unavailable.changed().await;

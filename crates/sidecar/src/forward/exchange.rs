@@ -7,14 +7,16 @@ use std::future::{poll_fn, ready};
 use std::pin::pin;
 use std::sync::Arc;
 use std::task::Poll;
+use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use hyper::Request;
-use rsc_client::consumer::{CallControl, Interrupted, Message};
+use rsc_client::consumer::{CallControl, Interrupted, Message, Unfinished};
+use tokio::time::Instant;
 
 use super::connections::{Connections, Response, SendError, WithdrawableBody};
-use super::response::discard_body;
+use super::response;
 
 /// Awaits `delivery`, unless the call is cancelled or the message's lease expires first.
 pub(super) async fn run_until_cancelled<T>(
@@ -40,10 +42,24 @@ pub(super) async fn run_until_cancelled<T>(
 /// The exchange for one message.
 pub(super) struct Exchange<'a> {
     pub(super) message: &'a Message,
+    pub(super) deadline: Deadline,
     /// Set until the head of the response arrives.
     request: Option<RunningRequest>,
     /// Set from then until [`Self::finish`].
     response: Option<Response>,
+}
+
+/// The end of a delivery's handler timeout, which may be too far away for an [`Instant`].
+#[derive(Clone, Copy)]
+pub(super) struct Deadline {
+    started_at: Instant,
+    handler_timeout: Duration,
+}
+
+impl Deadline {
+    pub(super) fn time_left(self) -> Duration {
+        self.handler_timeout.saturating_sub(self.started_at.elapsed())
+    }
 }
 
 struct RunningRequest {
@@ -52,8 +68,9 @@ struct RunningRequest {
 }
 
 impl<'a> Exchange<'a> {
-    pub(super) fn new(message: &'a Message) -> Self {
-        Exchange { message, request: None, response: None }
+    pub(super) fn new(message: &'a Message, handler_timeout: Duration) -> Self {
+        let deadline = Deadline { started_at: Instant::now(), handler_timeout };
+        Exchange { message, deadline, request: None, response: None }
     }
 
     /// Sends the request, and waits for the head of the response.
@@ -76,13 +93,14 @@ impl<'a> Exchange<'a> {
     }
 
     /// Withdraws a request that has not been sent, or else waits until the application has responded.
-    pub(super) async fn abandon(mut self) {
-        if let Some(response) = self.take_unfinished()
-            && let Ok(mut response) = response.await
-            && response.status().is_success()
-        {
-            let _ = discard_body(&mut response).await;
-        }
+    ///
+    /// Returns for how long the work may still go on, which is zero except after a 504.
+    pub(super) async fn abandon(mut self) -> Duration {
+        let Some(response) = self.take_unfinished() else { return Duration::ZERO };
+        let Ok(mut response) = response.await else { return Duration::ZERO };
+        let result = response::interpret(&mut response, None, self.deadline.time_left()).await;
+        let unfinished = result.err().and_then(|error| error.downcast::<Unfinished>().ok());
+        unfinished.map_or(Duration::ZERO, |unfinished| unfinished.remaining)
     }
 
     /// Returns the response that the application may still be working on.
@@ -109,8 +127,8 @@ mod tests {
         let connections = Connections::new(url);
         let message = Message::builder().key("a").build();
 
-        let mut exchange = Exchange::new(&message);
+        let mut exchange = Exchange::new(&message, Duration::MAX);
         assert!(exchange.send(&connections, Request::new(b"{}".to_vec())).now_or_never().is_none());
-        assert!(exchange.abandon().now_or_never().is_some());
+        assert_eq!(exchange.abandon().now_or_never(), Some(Duration::ZERO));
     }
 }

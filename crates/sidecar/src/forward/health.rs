@@ -44,8 +44,6 @@ struct State {
     failed_at: Option<Instant>,
     /// Whether every check since one that passed has only timed out.
     is_slow: bool,
-    /// Whether the last check timed out after [`MAX_SILENCE`].
-    is_frozen: bool,
 }
 
 impl State {
@@ -112,7 +110,6 @@ impl HealthCheck {
                 error: Some(WAITING.to_owned()),
                 failed_at: None,
                 is_slow: false,
-                is_frozen: false,
             }),
         })
     }
@@ -132,12 +129,6 @@ impl HealthCheck {
     /// Returns whether the check fails only by timing out, which other traffic can cause too.
     pub(super) fn is_slow(&self) -> bool {
         self.state.borrow().is_slow
-    }
-
-    /// Returns whether the application has been silent for so long that its open requests are not worth
-    /// waiting for.
-    pub(super) fn is_frozen(&self) -> bool {
-        self.state.borrow().is_frozen
     }
 
     /// Returns whether the application has hung. After a delivery has timed out, this waits for a check.
@@ -185,17 +176,14 @@ impl HealthCheck {
                 self.state.send_modify(|state| {
                     state.error = None;
                     state.is_slow = false;
-                    state.is_frozen = false;
                 });
             }
             Outcome::Down(error) => self.state.send_modify(|state| {
                 state.is_slow = false;
-                state.is_frozen = false;
                 state.record_failure(&error);
             }),
             Outcome::TimedOut => self.state.send_modify(|state| {
                 state.is_slow |= state.error.is_none();
-                state.is_frozen = self.is_silent();
                 state.record_failure("timed out");
             }),
             Outcome::Busy => {}
@@ -287,11 +275,11 @@ mod tests {
         *health.answered_at.lock() -= MAX_SILENCE;
         health.start_delivery().record_status(StatusCode::NO_CONTENT);
         health.check().await;
-        assert_eq!((health.error(), health.is_frozen()), (None, false));
+        assert_eq!(health.error(), None);
 
         *health.answered_at.lock() -= MAX_SILENCE;
         health.check().await;
-        assert!(health.error().is_some() && health.is_frozen());
+        assert!(health.error().is_some());
     }
 
     #[tokio::test]
@@ -307,7 +295,7 @@ mod tests {
         *health.answered_at.lock() -= MAX_SILENCE;
         health.check().await;
         proxy.join().unwrap();
-        assert!(health.is_frozen());
+        assert_eq!(health.error().unwrap(), "the health check failed: timed out");
     }
 
     #[tokio::test]

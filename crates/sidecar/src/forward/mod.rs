@@ -18,7 +18,7 @@ use futures_util::stream::FuturesUnordered;
 use hyper::Uri;
 use parking_lot::Mutex;
 use rsc_client::consumer::{
-    BoxError, CallControl, Consumer, ConsumerBuilder, MemberRejected, Message, StopReport,
+    BoxError, CallControl, Consumer, ConsumerBuilder, MemberRejected, Message, StopReport, Unfinished,
 };
 use rsc_process::args::UsageError;
 use rsc_process::client::consumer_arguments::ConsumerArguments;
@@ -59,7 +59,7 @@ struct Route {
     consumer: Mutex<Option<Consumer>>,
     /// Whether `--handoff-wait` is set, with which the sidecar stays while a request retains its key.
     stays_for_retained_keys: bool,
-    /// Set when the process is about to exit, which closes the overdue requests.
+    /// Set when the process is about to exit, which closes the open requests.
     exiting: SetOnce<()>,
 }
 
@@ -168,8 +168,8 @@ impl Route {
         builder: ConsumerBuilder,
         log: &Arc<ConsumerLog>,
     ) -> anyhow::Result<Infallible> {
-        // The application may still be handling a request after the sidecar has crashed.
-        let builder = log.add_callbacks(builder).stream(&self.stream).suspended(WAITING).without_will();
+        let builder =
+            log.add_callbacks(builder).stream(&self.stream).suspended(WAITING).with_remote_handlers();
         let builder = builder.logged_error(response::without_body);
         let shared = Arc::new((Arc::clone(self), Arc::clone(log)));
         let handler = move |message: Message, control: CallControl| {
@@ -179,8 +179,7 @@ impl Route {
                 route.handle(&message, &control, log).await
             }
         };
-        let consumer =
-            builder.without_cancel_requests().start_unstoppable(handler).await.map_err(start_error)?;
+        let consumer = builder.start_unstoppable(handler).await.map_err(start_error)?;
         *self.consumer.lock() = Some(consumer.clone());
         tokio::select! {
             never = self.application.suspend_while_unavailable(&consumer) => Ok(never),
@@ -192,13 +191,15 @@ impl Route {
     }
 
     /// Returns when the application has finished with the message, even if the call is cancelled before that.
+    /// If the sidecar exits first, the result is [`Unfinished`].
     async fn handle(
         &self,
         message: &Message,
         control: &CallControl,
         log: &ConsumerLog,
     ) -> Result<(), BoxError> {
-        let mut exchange = Exchange::new(message);
+        let mut exchange = Exchange::new(message, self.application.handler_timeout);
+        let deadline = exchange.deadline;
         let delivery = log.handle(message, self.application.deliver(&self.target, &mut exchange));
         let interruption = match run_until_cancelled(message, control, delivery).await {
             Ok(result) => return result,
@@ -210,12 +211,18 @@ impl Route {
             control.confirm_cancellation();
             pending().await
         };
-        tokio::select! {
-            () = exchange.abandon() => {}
-            () = confirming => {}
-            _ = self.exiting.wait() => {}
+        let remaining_work = tokio::select! {
+            biased;
+            remaining = exchange.abandon() => remaining,
+            () = confirming => Duration::ZERO,
+            // As after a 504, nothing will show when the work ends.
+            _ = self.exiting.wait() => deadline.time_left(),
+        };
+        if remaining_work.is_zero() {
+            return Err(interruption.into());
         }
-        Err(interruption.into())
+        Err(Unfinished { error: interruption.to_string(), remaining: remaining_work, is_failure: false }
+            .into())
     }
 
     /// Stops the consumer, if there is one.

@@ -83,7 +83,7 @@ fn explain_retry_of_422() {
 }
 
 /// Reads a body to its end. The caller limits the time.
-pub(super) async fn discard_body(response: &mut Response) -> hyper::Result<()> {
+async fn discard_body(response: &mut Response) -> hyper::Result<()> {
     while response.chunk().await?.is_some() {}
     Ok(())
 }
