@@ -80,7 +80,8 @@ pub struct ShardReport {
     /// Whether the shard has messages that the owner has not read yet.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_unread: bool,
-    /// The oldest message that waits for its turn, and whose key may be missing from the key list.
+    /// The oldest message that waits for its turn or is in a short call, and whose key may be missing from the
+    /// key list.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unlisted_id: Option<EntryId>,
     /// Whether the owner knows of no key that could be in another shard than its hash selects.

@@ -789,11 +789,6 @@ impl KeyQueue {
         position < self.taken.len()
     }
 
-    /// Returns whether the first message is in a call, and has had no other.
-    pub(super) fn is_in_first_call(&self) -> bool {
-        self.is_handed_out(0) && self.slots.front().is_some_and(Slot::is_untried)
-    }
-
     /// Removes the message at `position`, which must not be handed out.
     pub(super) fn remove(&mut self, position: usize, ledger: &mut Ledger) {
         if let Some(slot) = self.slots.remove(position) {

@@ -112,13 +112,13 @@ fn message_counts_as_waiting_while_its_failed_batch_runs_again() {
     let mut world = World::default();
     let consumer = world.start_with_keys("aaaaa");
     let outcome = &Outcome::Failed { error: "failed".into(), kind: FailureKind::Error };
-    for expected in [None, Some(message_id(1)), Some(message_id(1))] {
+    for _ in 0..3 {
         let batch = world.start_batch(consumer, CallKind::Handler);
         let messages = &Vec::from_iter(batch.iter().map(|message| message.ticket));
         assert!(messages.len() > 1);
         world.wait(consumer, SECOND);
         let report = world.report(consumer);
-        assert_eq!(report.unlisted_id, expected);
+        assert_eq!(report.unlisted_id, Some(message_id(1)));
         world.handle(consumer, Event::CallEnded { messages, outcome });
     }
 }
@@ -444,6 +444,21 @@ fn report_tells_the_keys_of_a_flood_from_those_of_other_tenants() {
     assert_eq!(tenants.unlisted_id_for(b"other:z"), None);
     assert_eq!(tenants.largest.unwrap().0, b"acme");
     assert_eq!(tenants.backlogs[0].waiting, FLOOD_KEYS + 2);
+}
+
+#[test]
+fn report_accounts_for_a_tenants_only_unlisted_key_during_its_call() {
+    let mut world = World { has_tenant: true, ..World::default() };
+    let consumer = world.start_with_keys(&format!("bb{}", "a".repeat(20)));
+    for _ in 0..CONCURRENCY {
+        world.take(consumer, CallKind::Handler).unwrap();
+    }
+    world.wait(consumer, SECOND);
+
+    assert_eq!(world.listed(consumer, "acme:b"), None);
+    let tenants = world.report(consumer).tenants.unwrap();
+    assert_eq!(tenants.unlisted_id_for(b"acme:b"), Some(message_id(1)));
+    assert_eq!(tenants.unlisted_id_for(b"other:b"), None);
 }
 
 #[test]

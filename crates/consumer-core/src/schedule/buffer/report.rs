@@ -272,20 +272,14 @@ impl Buffer {
         }
     }
 
-    /// Returns the oldest message that waits for its turn, and whose key may be missing from the key list.
+    /// Returns the oldest message that waits for its turn or is in a short call, and whose key may be missing
+    /// from the key list.
+    ///
+    /// A short call counts because the report outlasts it. Its key's next message then waits, or its own retry.
     pub(crate) fn oldest_unlisted(&self) -> Option<EntryId> {
-        let with_own_queue = self.unlisted_queues().next().map(|(id, _)| id);
+        let with_own_queue = self.index.unlisted().next().map(|(id, _)| id);
         let deferred = self.tenants.first_deferred().map(|parked| parked.id);
         deferred.chain(with_own_queue).chain(self.oldest_of_any_key()).min()
-    }
-
-    /// Returns the first message of each queue that waits for its turn and is not listed, the oldest first.
-    ///
-    /// A message still waits during a repeated call, because a failing batch is halved in many short ones.
-    pub(super) fn unlisted_queues(&self) -> impl Iterator<Item = (EntryId, RowId)> {
-        self.index
-            .unlisted()
-            .filter(|(_, row_id)| !self.queue_for_row(*row_id).is_some_and(KeyQueue::is_in_first_call))
     }
 
     /// Returns the oldest of the waiting messages that are not sorted by key.

@@ -185,7 +185,7 @@ impl Buffer {
     fn oldest_unlisted_by_tenant(&self) -> HashMap<Option<TenantId>, EntryId> {
         let mut oldest: HashMap<_, _> =
             self.tenants.first_deferred().map(|parked| (parked.tenant, parked.id)).collect();
-        for (id, row_id) in self.unlisted_queues() {
+        for (id, row_id) in self.index.unlisted() {
             let tenant = self.queue_for_row(row_id).and_then(|queue| queue.tenant());
             let known = oldest.entry(tenant).or_insert(id);
             *known = id.min(*known);

@@ -64,31 +64,31 @@ const RETAINED_KEY_CASES: &[Case] = &[
     ("RecordsIgnored", "one-handler", Network, 1_001),
     ("ExpiryIgnoresStamp", "one-handler", NoFaults, 1_010),
     ("WillFreesAnyRecord", "one-handler", NoFaults, 1_004),
-    ("RecordLeaseFromReply", "one-handler", Network, 1_079),
+    ("RecordLeaseFromReply", "one-handler", Network, 1_046),
     ("KeyFreedBeforeClaim", "key-order", Network, 1_005),
-    ("ReleasedBeforeStore", "one-handler", Network, 1_001),
+    ("ReleasedBeforeStore", "one-handler", Network, 1_005),
     ("SeekIgnoresRecords", "seek-when-free", NoFaults, 1_019),
 ];
 
 const CONSUMER_CASES: &[Case] = &[
-    ("LateReadIgnored", "key-order", Network, 1_005),
-    ("LostWritesIgnored", "newest-last", Crash, 1_050),
-    ("UnansweredAckForgotten", "handled-once", Network, 1_001),
+    ("LateReadIgnored", "key-order", Network, 1_003),
+    ("LostWritesIgnored", "newest-last", Crash, 1_039),
+    ("UnansweredAckForgotten", "handled-once", Network, 1_003),
     ("CrashCountsAsFailure", "crash-loop-ends", Crash, 1_008),
-    ("NoDrainDeadline", "drain-ends", NoFaults, 1_088),
-    ("OverdueKeyFreed", "overdue-key-waits", NoFaults, 1_001),
-    ("OverdueKeyNotRetained", "overdue-key-is-retained", NoFaults, 1_001),
+    ("NoDrainDeadline", "drain-ends", NoFaults, 1_085),
+    ("OverdueKeyFreed", "overdue-key-waits", NoFaults, 1_012),
+    ("OverdueKeyNotRetained", "overdue-key-is-retained", NoFaults, 1_012),
     ("SkipsLaterMessages", "handled-before-acknowledged", NoFaults, 1_003),
-    ("SkipsRunningMessage", "skip-waits", NoFaults, 1_005),
-    ("CancelsOtherKeys", "cancel-has-cause", NoFaults, 1_001),
-    ("CancelledSuccessCounts", "handled-before-acknowledged", NoFaults, 1_005),
+    ("SkipsRunningMessage", "skip-waits", NoFaults, 1_023),
+    ("CancelsOtherKeys", "cancel-has-cause", NoFaults, 1_005),
+    ("CancelledSuccessCounts", "handled-before-acknowledged", NoFaults, 1_012),
     ("CancelIgnored", "cancel-is-followed", NoFaults, 1_005),
     ("UnlistedKeysNotReported", "waiting-key-is-not-ok", NoFaults, 1_013),
 ];
 
 const SKIP_CASES: &[Case] = &[
     ("SkipEndsBeforeBuffering", "skip-is-kept", NoFaults, 901),
-    ("ReleasedKeyIgnoresSkip", "skip-is-kept", NoFaults, 901),
+    ("ReleasedKeyIgnoresSkip", "skip-is-kept", NoFaults, 902),
 ];
 
 /// Asserts that each mutant violates its invariant in one of the runs that are `is_suitable`.
