@@ -1,6 +1,7 @@
 //! Says why shards are behind, and which jobs a handoff waits for. Performs no I/O.
 //!
-//! A shard can be behind for several causes at once, and none of them hides another.
+//! A shard can be behind for several causes at once, and none of them hides another. However, a backlog says
+//! nothing about capacity while most messages fail, so a shard with failures then reports only those.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -49,6 +50,11 @@ pub(super) fn find(sample: &Sample, previous: Option<&Sample>, timeout: Duration
     let is_recovering = sample.disrupted_at.is_some_and(|at| sample.at - at < timeout);
     let is_catching_up =
         is_recovering || previous.is_some_and(|previous| is_catching_up(sample, previous, timeout));
+    let mostly_fails = sample.mostly_fails();
+    let has_failures = |shard: u32| {
+        let has_failing_keys = sample.activity.get(&shard).is_some_and(|activity| activity.failing.is_some());
+        has_failing_keys || sample.has_new_dead_letters()
+    };
 
     let mut late_handoffs = BTreeSet::new();
     let mut by_cause: BTreeMap<Cause, Vec<LateShard<'_>>> = BTreeMap::new();
@@ -58,6 +64,9 @@ pub(super) fn find(sample: &Sample, previous: Option<&Sample>, timeout: Duration
             continue;
         }
         let cause = match late.cause {
+            Cause::BusyKey | Cause::Load | Cause::CatchingUp if mostly_fails && has_failures(late.index) => {
+                continue;
+            }
             Cause::BusyKey | Cause::Load if is_catching_up => Cause::CatchingUp,
             cause => cause,
         };

@@ -1,6 +1,7 @@
 //! Adds up the failing keys of all shards, and finds their effect on the other keys.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use rsc_actors::LagSettings;
 use rsc_group_core::ShardSet;
@@ -50,8 +51,12 @@ impl Failures {
         let had_taken_handlers = previous.is_some_and(|previous| {
             previous.activity.values().any(|activity| activity.handlers_taken.is_some())
         });
-        let is_lasting = failing()
-            .any(|(_, failing)| had_taken_handlers || sample.at - failing.since >= settings.sample_interval);
+        // Neither are those that are reported in place of a delay.
+        let explains_delay = Duration::from_millis(sample.oldest_unpaused_age_ms) > settings.stall_timeout
+            && sample.mostly_fails();
+        let is_lasting = failing().any(|(_, failing)| {
+            had_taken_handlers || explains_delay || sample.at - failing.since >= settings.sample_interval
+        });
         let outage = sample.harm.outage.as_ref().filter(|outage| !outage.is_mostly_declined());
         if !is_lasting && outage.is_none() {
             return None;

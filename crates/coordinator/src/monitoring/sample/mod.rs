@@ -328,6 +328,15 @@ impl Sample {
         self.drains = drains::find(key, self, previous, settings.stall_timeout);
     }
 
+    /// Returns whether more messages have lately failed than succeeded, so that failures explain a backlog.
+    ///
+    /// A failing key counts once, because by default it is retried at least once within the rates' window.
+    pub(crate) fn mostly_fails(&self) -> bool {
+        let Some(finished) = self.rates.finished() else { return false };
+        let failing_keys = self.activity.values().filter_map(|activity| Some(activity.failing?.keys));
+        failing_keys.fold(finished.dead_lettered, u64::saturating_add) > finished.handled
+    }
+
     /// Returns whether the latest samples have seen the number of dead letters rise.
     pub(crate) fn has_new_dead_letters(&self) -> bool {
         self.rates.dead_letter().is_some_and(|Rate(rate)| rate > 0.0)

@@ -17,6 +17,13 @@ pub(crate) struct Interval {
     pub(crate) dead_lettered: Option<u64>,
 }
 
+/// Numbers of acknowledged messages, by their result.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Finished {
+    pub(crate) handled: u64,
+    pub(crate) dead_lettered: u64,
+}
+
 /// The latest intervals, newest first.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Rates(VecDeque<Interval>);
@@ -36,6 +43,19 @@ impl Rates {
 
     pub(crate) fn dead_letter(&self) -> Option<Rate> {
         self.average(|interval| interval.dead_lettered)
+    }
+
+    /// Returns how many messages were handled and how many dead-lettered, in the intervals since the last one
+    /// whose acknowledgements are unknown. Returns `None` if that is the latest.
+    pub(crate) fn finished(&self) -> Option<Finished> {
+        let known = self.0.iter().map_while(|interval| {
+            let dead_lettered = interval.dead_lettered.unwrap_or(0);
+            Some(Finished { handled: interval.acknowledged?.saturating_sub(dead_lettered), dead_lettered })
+        });
+        known.reduce(|sum, next| Finished {
+            handled: sum.handled.saturating_add(next.handled),
+            dead_lettered: sum.dead_lettered.saturating_add(next.dead_lettered),
+        })
     }
 
     /// Returns whether every rate is zero or unknown.

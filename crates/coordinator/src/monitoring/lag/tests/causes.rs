@@ -130,6 +130,52 @@ fn failing_key_does_not_hide_the_load() {
 }
 
 #[test]
+fn backlog_is_neither_load_nor_catching_up_while_every_message_fails() {
+    // The consumers return to an old backlog, and each round blocks 100 more messages behind five keys.
+    let mut sample = None;
+    for _ in 0..8 {
+        let group = Arc::new(SampledGroup::owned_by("m", 1).without_members());
+        sample = Some(next_sample(sample.as_ref(), &group, Wait::default(), [at(4, &[])]));
+    }
+    let group = Arc::new(SampledGroup::owned_by("m", 1));
+    for round in 0..9 {
+        let pending = Vec::from_iter(5..105 + 100 * round);
+        let shard = at(104 + 100 * round, &pending);
+        let report = ShardReport {
+            failing: Some(FailingKeys { count: 5, longest_ms: round * 5_000 }),
+            blocked: Some(BlockedMessages { count: pending.len() as u64, oldest_id: id(5) }),
+            ..report("m", vec![failed(5, "missing field")])
+        };
+        let mut next = next_sample(sample.as_ref(), &group, Wait::default(), [shard]);
+        let reports = [(0, report)].into();
+        problems::add_to_sample(&mut next, sample.as_ref(), &group_key(), &reports, &LagSettings::default());
+        assert_eq!(only_problem(&next).title, "5 keys are failing", "round {round}");
+        sample = Some(next);
+    }
+}
+
+#[test]
+fn backlog_is_no_load_while_every_message_becomes_a_dead_letter() {
+    let is_behind = |dead_letters_per_round: u64| {
+        let group = Arc::new(SampledGroup::owned_by("m", 1));
+        let mut sample = None;
+        for round in 1..=10 {
+            let now = Timestamp::from_millis(5_000 * round);
+            let round = round.unsigned_abs();
+            let shards = [at(10 * round, &[])];
+            let dead_letters = Some(dead_letters_per_round * round);
+            let mut next = sample_at(sample.as_ref(), &group, Wait::default(), shards, now, dead_letters);
+            let settings = LagSettings::default();
+            problems::add_to_sample(&mut next, sample.as_ref(), &group_key(), &BTreeMap::new(), &settings);
+            sample = Some(next);
+        }
+        all_problems(&sample.unwrap()).any(|problem| problem.kind == Behind)
+    };
+    assert!(is_behind(1));
+    assert!(!is_behind(10));
+}
+
+#[test]
 fn load_counts_as_catching_up_only_after_an_error_has_ended() {
     const STALL_ENDS: u64 = 20;
     let reports = |round| {
