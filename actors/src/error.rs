@@ -475,6 +475,14 @@ impl TxnError {
         }
     }
 
+    /// Returns the store's own error, if the store has failed.
+    pub(crate) fn store_error(&self) -> Option<&StoreError> {
+        match self {
+            Self::Store(error) | Self::OutcomeUnknown(error) => Some(error),
+            _ => None,
+        }
+    }
+
     /// Returns the `outcome` label of the transaction metric.
     pub(crate) fn label(&self) -> &'static str {
         match self {

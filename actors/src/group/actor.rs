@@ -204,7 +204,13 @@ impl GroupActor {
         };
         let mut stats = self.handle.status.stats();
         match outcome {
-            TxnOutcome::Completed | TxnOutcome::Deleted | TxnOutcome::Absent(_) => stats.error = None,
+            TxnOutcome::Completed | TxnOutcome::Deleted | TxnOutcome::Absent(_) => {
+                let previous = stats.error.take();
+                drop(stats);
+                if previous.is_some() && matches!(outcome, TxnOutcome::Completed) {
+                    tracing::info!(group = %self.group, "group is available again");
+                }
+            }
             TxnOutcome::RetryIndividually(_) => {}
             TxnOutcome::Failed(TxnError::LockTimeout)
                 if self.consecutive_lock_timeouts <= MAX_LOCK_TIMEOUTS => {}
@@ -215,7 +221,9 @@ impl GroupActor {
                 let previous = stats.error.replace(error.clone());
                 drop(stats);
                 if previous.is_none_or(|previous| previous.code != code) {
-                    tracing::error!(group = %self.group, code = code.as_str(), %error, ?cause, "group is unavailable");
+                    // Unlike `error`, this names the Redis server.
+                    let cause = cause.store_error().map(tracing::field::display);
+                    tracing::error!(group = %self.group, code = code.as_str(), %error, cause, "group is unavailable");
                 }
             }
         }

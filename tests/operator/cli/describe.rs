@@ -1,7 +1,9 @@
 //! `rsc describe`.
 
 use rsc_protocol::{GroupKey, Timestamp};
-use rsc_testkit::{Api, Cli, Daemon, Member, RedisServer, Stream, heartbeat_until_stable, wait_until};
+use rsc_testkit::{
+    Api, Cli, Daemon, Member, Proxy, RedisServer, Stream, heartbeat_until_stable, join_request, wait_until,
+};
 
 async fn group(api: &Api, shards: u32) -> GroupKey {
     Stream::create(api, "orders", shards, &["g"]).await.group().clone()
@@ -118,4 +120,32 @@ async fn shortens_the_lists_of_a_large_group() {
     let document = cli.run(&["describe", "orders/g", "--output", "json"]).await.json();
     assert_eq!(document["members"].as_array().unwrap().len(), 40);
     assert_eq!(document["assignments"]["shards"].as_array().unwrap().len(), 1_000);
+}
+
+#[tokio::test]
+async fn log_explains_a_killed_redis_in_words_and_notes_its_return() {
+    let redis = RedisServer::start();
+    let proxy = Proxy::start(redis.port());
+    let daemon = Daemon::builder(&["--redis-url", &proxy.redis_url()]).long_lease().start();
+    let api = daemon.api();
+    let group = group(&api, 1).await;
+    let join_until_logged = async |text: &str| {
+        wait_until(text, async || {
+            api.try_heartbeat(&group, &join_request("m")).await;
+            daemon.log().contains(text)
+        })
+        .await;
+    };
+
+    // Like a dying server, the proxy then accepts connections and closes them.
+    proxy.set_upstream(None);
+    join_until_logged("group is unavailable").await;
+    join_until_logged("cannot connect to redis").await;
+    let log = daemon.log();
+    let line = log.lines().find(|line| line.contains("group is unavailable")).unwrap();
+    assert!(line.contains("redis is unavailable: ") && !line.contains("ErrorDetail"), "{line}");
+    assert!(log.contains("it may have stopped") && !log.contains("rediss://"), "{log}");
+
+    proxy.set_upstream(Some(redis.port()));
+    join_until_logged("group is available again").await;
 }

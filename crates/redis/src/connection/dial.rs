@@ -154,7 +154,7 @@ impl Dialer {
     /// Opens a connection. For TCP, `resolved` is the result of [`Self::resolve`].
     ///
     /// Once the settings have worked, a TLS error is transient: during a rotation, a server can get its
-    /// new certificate before this process gets the new CA.
+    /// new certificate before this process gets the new CA. Nor are they the likely cause of a closed connection.
     pub(crate) async fn dial(
         &self,
         endpoint: &Endpoint,
@@ -168,6 +168,14 @@ impl Dialer {
             Err(RedisClientError::Misconfigured(detail))
                 if detail.cause.is_tls_failure() && self.contact.stage() == Stage::Established =>
             {
+                Err(RedisClientError::Unavailable(detail))
+            }
+            Err(RedisClientError::Unavailable(mut detail)) if self.contact.stage() == Stage::Established => {
+                let about_tls =
+                    [Hint::CLOSED_WITHOUT_TLS, Hint::CLOSED_DURING_HANDSHAKE, Hint::ClientCertificate];
+                for hint in detail.hints.iter_mut().filter(|hint| about_tls.contains(hint)) {
+                    *hint = Hint::MAY_HAVE_STOPPED;
+                }
                 Err(RedisClientError::Unavailable(detail))
             }
             Err(error) => Err(error),
@@ -316,7 +324,7 @@ impl Dialer {
     /// Returns the advice for a timeout, whose cause can be that only one side uses TLS.
     pub(crate) fn silence_hint(&self) -> Option<Hint> {
         match self.tls {
-            Some(_) => Some(Hint::SERVER_IS_SILENT),
+            Some(_) => (self.contact.stage() < Stage::Established).then_some(Hint::SERVER_IS_SILENT),
             None => (self.contact.stage() == Stage::Accepted).then_some(Hint::PORT_MAY_REQUIRE_TLS),
         }
     }
@@ -582,9 +590,7 @@ impl Dialer {
             ErrorKind::Parse => self.not_redis(endpoint, None),
             _ if error.is_connection_dropped() && !error.is_connection_refusal() => {
                 let hint = match (endpoint, &self.tls) {
-                    (Endpoint::Tcp(_), None) => {
-                        Hint::Text("it may require TLS (rediss://) or have reached maxclients")
-                    }
+                    (Endpoint::Tcp(_), None) => Hint::CLOSED_WITHOUT_TLS,
                     (Endpoint::Tcp(_), Some(_)) => Hint::ClientCertificate,
                     (Endpoint::Unix(_), _) => Hint::Text("it may have reached maxclients"),
                 };

@@ -42,6 +42,10 @@ impl Hint {
     /// A full server closes a connection before the TLS handshake, without a message.
     pub(crate) const CLOSED_DURING_HANDSHAKE: Self =
         Self::Text("check that the server has not reached maxclients, and that it accepts TLS on this port");
+    pub(crate) const CLOSED_WITHOUT_TLS: Self =
+        Self::Text("it may require TLS (rediss://) or have reached maxclients");
+    /// A server that has worked before closes new connections.
+    pub(crate) const MAY_HAVE_STOPPED: Self = Self::Text("it may have stopped or have reached maxclients");
     pub(crate) const SERVER_IS_SILENT: Self =
         Self::Text("check that the server responds, and that it accepts TLS on this port");
 
