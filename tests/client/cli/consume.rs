@@ -271,6 +271,23 @@ async fn logs_deleted_stream_once() {
 }
 
 #[tokio::test]
+async fn outage_of_redis_is_logged_once_for_all_shards_and_so_is_its_end() {
+    const SHARDS: u32 = 4;
+    let fixture = Fixture::new(SHARDS).await;
+    let _running = fixture.spawn_observed(fixture.command("consume", &["--log-filter=rsc_client=debug"]));
+    let count = |text: &str| fixture.stderr().matches(text).count();
+    wait_until("every shard is read", async || count("shard assigned") == SHARDS as usize).await;
+
+    fixture.redis.exec(&["SAVE"]);
+    fixture.redis.kill();
+    let have_all_failed = async || count("shard read failed too") >= SHARDS as usize - 1;
+    wait_until("every shard has failed", have_all_failed).await;
+    fixture.redis.start_again();
+    wait_until("the recovery is logged", async || count("shard reads recovered") > 0).await;
+    assert_eq!(count("shard read failed; retrying"), 1, "{}", fixture.stderr());
+}
+
+#[tokio::test]
 async fn rejects_log_to_closed_stdout() {
     let fixture = Fixture::new(1).await;
     for (subcommand, redirect, code) in

@@ -30,6 +30,7 @@ use super::other_readers::consumer_name;
 use super::runtime::call::CallControl;
 use super::runtime::process::SharedProcess;
 use super::runtime::{startup, worker};
+use super::shard_log::{FailingShards, ShardEvents};
 use crate::connection::Connection;
 use crate::credentials::Credentials;
 use crate::error::StartError;
@@ -656,6 +657,8 @@ impl ConsumerBuilder {
             use_xackdel,
             replicas: AnnouncedPolicy::default(),
             failure_log: FailureLog::default(),
+            failing_shards: FailingShards::default(),
+            shard_events: ShardEvents::default(),
             has_warned_of_key_field: false.into(),
             warn_of_other_reader_at: Duration::ZERO.into(),
             background: runtime.handle().clone(),

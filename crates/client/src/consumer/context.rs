@@ -21,6 +21,7 @@ use super::io::windows::Windows;
 use super::lease::MemberLease;
 use super::metrics::Metrics;
 use super::options::Options;
+use super::shard_log::{FailingShards, ShardEvents};
 use crate::clock::Clock;
 use crate::transport::deployment::DeploymentCheck;
 use crate::transport::permissions::Denial;
@@ -48,6 +49,8 @@ pub(crate) struct Context {
     /// Which replicas must confirm its writes. That is known before any shard is assigned.
     pub(crate) replicas: AnnouncedPolicy,
     pub(crate) failure_log: FailureLog,
+    pub(crate) failing_shards: FailingShards,
+    pub(crate) shard_events: ShardEvents,
     /// Limits the warning about a message without the `key_field` to one.
     pub(crate) has_warned_of_key_field: AtomicBool,
     /// The earliest time for the next warning about [another reader](super::other_readers).

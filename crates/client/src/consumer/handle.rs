@@ -405,6 +405,8 @@ impl Inner {
     }
 
     fn report(&self) -> StopReport {
+        // The process may exit before the watchdog's next round.
+        self.member.context.shard_events.flush(&self.member.context.group, self.member.id());
         let mut report = StopReport::default();
         for (shard, end) in self.member.driver.inspect(|core| core.stop_outcomes().clone()) {
             match end {

@@ -67,6 +67,7 @@ mod options;
 mod other_readers;
 mod permissions;
 mod runtime;
+mod shard_log;
 #[doc(hidden)]
 pub mod testing;
 

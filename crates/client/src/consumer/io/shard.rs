@@ -21,6 +21,7 @@ use super::requests::{self, Connection, only_reply, to_request_error};
 use crate::consumer::context::Context;
 use crate::consumer::lease::ShardLease;
 use crate::consumer::other_readers::{ObservedRead, OtherReaders};
+use crate::consumer::shard_log::Retried;
 use crate::consumer::{entries, permissions};
 use crate::transport::permissions::immediate_wait;
 
@@ -100,6 +101,20 @@ impl ShardIo {
         }
     }
 
+    /// Logs the end of an outage, if this shard was the last one in which such requests failed.
+    fn log_if_recovered(&self, succeeded: &Request) {
+        let (kind, text) = match succeeded {
+            Request::Read { .. } | Request::Claim(_) => (Retried::Read, "shard reads recovered"),
+            Request::AsOwner(_, OwnerStep::Acknowledge(_)) => {
+                (Retried::Acknowledgement, "acknowledgements recovered")
+            }
+            _ => return,
+        };
+        if self.context.failing_shards.add_success(kind, self.lease.index) {
+            log!(info, self.context.group, consumer = self.context.lease.member_id, "{text}");
+        }
+    }
+
     /// Executes a request, and notes for the watchdog and the health report how Redis has fared.
     pub(crate) async fn execute(&self, request: &Request, arrivals: Option<&Subscription>) -> Answer {
         let answer = self.send(request, arrivals).await.map_err(to_request_error);
@@ -108,6 +123,9 @@ impl ShardIo {
             Request::Claim(_) | Request::StoreAttempts(_) | Request::AsOwner(_, OwnerStep::PollRecords(_))
         ) {
             self.may_have_added_name.notify_one();
+        }
+        if answer.is_ok() {
+            self.log_if_recovered(request);
         }
         let activity = &self.context.redis_activity;
         match (&answer, request) {

@@ -249,6 +249,7 @@ impl Member {
     fn end(&self, event: Event<'_>, reason: Termination) {
         self.driver.handle(event);
         self.context.failure_log.summarize(&self.context.group);
+        self.context.shard_events.flush(&self.context.group, self.id());
         self.announce(reason);
     }
 

@@ -8,6 +8,7 @@ use rsc_redis::{KeyHint, RedisClientError, WrongTypeError};
 
 use crate::consumer::context::Context;
 use crate::consumer::failure_log::{self, Event, Line, key_text, printable_key};
+use crate::consumer::shard_log::{Retried, ShardEvent};
 
 pub(super) fn report(context: &Context, shard: u32, notice: Notice) {
     let metrics = &context.metrics;
@@ -15,13 +16,17 @@ pub(super) fn report(context: &Context, shard: u32, notice: Notice) {
         Notice::AttemptEnded(outcome, elapsed) => metrics.handled(outcome, elapsed),
         Notice::MessagesRead(messages) => metrics.read(messages),
         Notice::MessagesClaimed { foreign, own } => metrics.claimed(foreign, own),
-        notice => log_notice(context, &shard_key(context.group.stream_prefix(), shard), notice),
+        notice => log_notice(context, shard, notice),
     }
 }
 
 /// Reports a notice that is rare enough to have a line in the log.
-fn log_notice(context: &Context, shard: &str, notice: Notice) {
-    let Context { group, metrics, .. } = context;
+fn log_notice(context: &Context, index: u32, notice: Notice) {
+    let Context { group, metrics, shard_events, .. } = context;
+    let shard = &*shard_key(group.stream_prefix(), index);
+    if matches!(notice, Notice::ShardDrained | Notice::ShardLost) {
+        context.failing_shards.forget(index);
+    }
     let consumer = &context.lease.member_id;
     match notice {
         Notice::AttemptEnded(..) | Notice::MessagesRead(_) | Notice::MessagesClaimed { .. } => {}
@@ -29,8 +34,8 @@ fn log_notice(context: &Context, shard: &str, notice: Notice) {
         Notice::ShardDrained => log!(debug, group, consumer, shard, "shard drained"),
         // The line about the wrong Redis stands for all shards.
         Notice::ShardLost if context.deployment.failure().is_some() => {}
-        Notice::ShardLost => log!(warn, group, consumer, shard, "shard lost; stopped reading"),
-        Notice::DrainTimedOut => log!(warn, group, shard, "drain timed out; cancelling handlers"),
+        Notice::ShardLost => shard_events.add(ShardEvent::Lost, index),
+        Notice::DrainTimedOut => shard_events.add(ShardEvent::DrainTimedOut, index),
         Notice::MessagesDeleted { first_id, messages, is_first } => {
             metrics.deleted(messages);
             if is_first {
@@ -41,9 +46,7 @@ fn log_notice(context: &Context, shard: &str, notice: Notice) {
             metrics.late_read();
             log!(debug, group, shard, "late read detected; claiming its messages first");
         }
-        Notice::LostWrites => {
-            log!(warn, group, shard, "Redis lost reads or acknowledgements; repeating messages")
-        }
+        Notice::LostWrites => shard_events.add(ShardEvent::LostWrites, index),
         Notice::KeylessMessage => {
             log!(info, group, shard, "messages without a key run one at a time per shard")
         }
@@ -78,7 +81,7 @@ fn log_notice(context: &Context, shard: &str, notice: Notice) {
                 "handled messages not acknowledged; they may be redelivered"
             );
         }
-        Notice::RequestFailed(request) => log_failed_request(context, shard, *request),
+        Notice::RequestFailed(request) => log_failed_request(context, index, shard, *request),
         Notice::PutBack { entry, reason } => {
             let reason = (context.options.logged_error)(&reason);
             log!(debug, group, shard, id = entry.id(), %reason, "message not handled; it stays pending");
@@ -144,7 +147,7 @@ fn log_failed_attempt(context: &Context, shard: &str, attempt: &FailedAttempt) {
     failure_log::log(context, event, &line);
 }
 
-fn log_failed_request(context: &Context, shard: &str, request: FailedRequest) {
+fn log_failed_request(context: &Context, index: u32, shard: &str, request: FailedRequest) {
     let FailedRequest { work, error: failure, is_repeat, has_lease_expired } = request;
     let group = &context.group;
     if matches!(work, Work::Read | Work::Fetch) {
@@ -159,12 +162,14 @@ fn log_failed_request(context: &Context, shard: &str, request: FailedRequest) {
         (_, RequestErrorKind::NotSent) if has_lease_expired => "the consumer timed out".to_owned(),
         _ => failure.to_string(),
     };
+    let is_news = |kind| context.failing_shards.add_failure(kind, index, failure.code());
     match work {
         Work::DeadLetter(entry) => {
             failure_log::log(context, Event::UnstoredDeadLetter, &Line::new(shard, &entry, &error))
         }
         Work::Read if is_repeat => log!(debug, group, shard, %error, "shard read failed again"),
         _ if is_repeat => {}
+        Work::Read if !is_news(Retried::Read) => log!(debug, group, shard, %error, "shard read failed too"),
         Work::Read if lacks_group => {
             log!(warn, group, shard, %error, "shard stream or consumer group is missing; run `rsc doctor`");
         }
@@ -172,6 +177,10 @@ fn log_failed_request(context: &Context, shard: &str, request: FailedRequest) {
         Work::Acknowledge if is_missing => log!(error, group, shard, %error, "acknowledgement rejected"),
         // The loss of the shard has a line of its own.
         Work::Acknowledge | Work::Fetch if has_lease_expired => {}
+        Work::Acknowledge if !is_news(Retried::Acknowledgement) => {
+            log!(debug, group, shard, %error, "acknowledgement failed too");
+        }
+        Work::Fetch if !is_news(Retried::Read) => log!(debug, group, shard, %error, "shard read failed too"),
         Work::Acknowledge => log!(warn, group, shard, %error, "acknowledgement failed; retrying"),
         Work::Fetch => log!(warn, group, shard, error, "failed to fetch waiting messages; retrying"),
         Work::StoreAttempts => log!(debug, group, shard, %error, "failed to store attempts"),

@@ -83,6 +83,7 @@ async fn update_gauges(member: &Member) {
         sleep(GAUGE_INTERVAL).await;
         let now = context.clock.now();
         context.failure_log.summarize_if_due(&context.group, now);
+        context.shard_events.flush(&context.group, member.id());
         let mut failing_for = Duration::ZERO;
         let mut parked = 0;
         for session in member.sessions() {
