@@ -10,9 +10,12 @@ use serde::de::{self, IntoDeserializer, Visitor};
 use serde::{Deserialize, Deserializer};
 use thiserror::Error;
 
-use crate::first_chars;
+use crate::{first_chars, pluralize};
 
 const MAX_ECHOED_CHARS: usize = 50;
+const DAY: Duration = Duration::from_hours(24);
+/// As `humantime` defines it: 365.25 days.
+const YEAR: Duration = Duration::from_hours(8_766);
 
 /// Text that is not a valid duration.
 #[derive(Clone, Debug, PartialEq, Error)]
@@ -44,6 +47,18 @@ pub fn parse(text: &str) -> Result<Duration, DurationError> {
     let duration = humantime::parse_duration(text).map_err(DurationError::Malformed)?;
     check_unit(text).map_err(DurationError::Ambiguous)?;
     Ok(duration)
+}
+
+/// Formats a duration for a message, in a form that [`parse`] accepts: `1h 30m`, `365 days` or `7 years`.
+#[must_use]
+pub fn format(duration: Duration) -> String {
+    let is_multiple_of = |unit: Duration| duration.as_nanos().is_multiple_of(unit.as_nanos());
+    // A month and a year are no whole days, so 365 days would become `11 months 30 days 9h 50m 24s`.
+    if is_multiple_of(DAY) && !is_multiple_of(YEAR) {
+        return pluralize(duration.as_secs() / DAY.as_secs(), "day");
+    }
+    let compact = humantime::format_duration(duration).to_string();
+    ["year", "month", "day"].iter().fold(compact, |text, word| text.replace(word, &format!(" {word}")))
 }
 
 fn check_unit(valid_text: &str) -> Result<(), MinutesOrMonths> {
@@ -96,6 +111,15 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
+
+    #[test]
+    fn formats_words_apart_from_their_numbers() {
+        for text in
+            ["0s", "250ms", "1h 30m", "1 day", "1 day 12h", "365 days", "6 months", "4 years", "7 years"]
+        {
+            assert_eq!(format(parse(text).unwrap()), text);
+        }
+    }
 
     #[test]
     fn the_unit_m_is_refused_with_both_spellings() {

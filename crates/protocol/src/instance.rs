@@ -155,7 +155,8 @@ pub fn describe_shortfall(
     } else {
         format!("redis.wait-replicas is {configured}")
     };
-    format!("{slow}{confirmed} of the {required} replicas confirmed a write in time ({rule})")
+    let required = crate::pluralize(required, "replica");
+    format!("{slow}{confirmed} of {required} confirmed a write in time ({rule})")
 }
 
 /// A group that rejects heartbeats.

@@ -78,14 +78,14 @@ impl<'de> Deserialize<'de> for Timestamp {
 #[must_use]
 pub fn due(at: Timestamp, now: Timestamp) -> String {
     let seconds = u64::try_from(at.since(now)).unwrap_or(0).div_ceil(1_000);
-    format!("in {}", humantime::format_duration(std::time::Duration::from_secs(seconds)))
+    format!("in {}", crate::duration::format(std::time::Duration::from_secs(seconds)))
 }
 
 /// Formats a past time as "12s ago", rounded down.
 #[must_use]
 pub fn ago(at: Timestamp, now: Timestamp) -> String {
     let seconds = u64::try_from(now.since(at)).unwrap_or(0) / 1_000;
-    format!("{} ago", humantime::format_duration(std::time::Duration::from_secs(seconds)))
+    format!("{} ago", crate::duration::format(std::time::Duration::from_secs(seconds)))
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ mod validator;
 
 use std::time::Duration;
 
-use humantime::format_duration;
+use rsc_protocol::duration;
 use rsc_protocol::keys::Keys;
 use tracing_subscriber::EnvFilter;
 
@@ -94,7 +94,7 @@ impl Validator<'_> {
     }
 
     fn duration(&self, key: &str, value: Duration) -> ValidationResult {
-        let shown = format_duration(value);
+        let shown = duration::format(value);
         if value.is_zero() {
             return self.reject(key, "0s is too short; at least 1ms is allowed");
         }
@@ -103,7 +103,7 @@ impl Validator<'_> {
                 .reject(key, format!("{shown} is finer than a millisecond; write whole milliseconds"));
         }
         if value > MAX_DURATION {
-            return self.reject(key, format!("{shown} is longer than a year; at most 1year is allowed"));
+            return self.reject(key, format!("{shown} is longer than a year; at most 1 year is allowed"));
         }
         Ok(())
     }
@@ -160,7 +160,7 @@ impl Validator<'_> {
         if max.value > Duration::from_millis(rsc_protocol::controls::MAX_GROUP_LEASE_MS) {
             return self.reject(
                 max.key,
-                format!("{} is too long; at most 1h is allowed", format_duration(max.value)),
+                format!("{} is too long; at most 1h is allowed", duration::format(max.value)),
             );
         }
         self.at_least(max, "the shortest group lease", min, min.value)?;
@@ -171,7 +171,7 @@ impl Validator<'_> {
         if this.value >= bound {
             Ok(())
         } else {
-            self.conflict(this, "shorter", name, other, &format!("at least {}", format_duration(bound)))
+            self.conflict(this, "shorter", name, other, &format!("at least {}", duration::format(bound)))
         }
     }
 
@@ -179,7 +179,7 @@ impl Validator<'_> {
         if this.value <= bound {
             Ok(())
         } else {
-            self.conflict(this, "longer", name, other, &format!("at most {}", format_duration(bound)))
+            self.conflict(this, "longer", name, other, &format!("at most {}", duration::format(bound)))
         }
     }
 
@@ -192,7 +192,7 @@ impl Validator<'_> {
             "not shorter",
             name,
             other,
-            &format!("less than {}", format_duration(other.value)),
+            &format!("less than {}", duration::format(other.value)),
         )
     }
 
@@ -205,8 +205,8 @@ impl Validator<'_> {
         allowed: &str,
     ) -> ValidationResult {
         let origin = (self.origin)(other.key);
-        let value = format_duration(this.value);
-        let bound = format_duration(other.value);
+        let value = duration::format(this.value);
+        let bound = duration::format(other.value);
         self.reject(
             this.key,
             format!(

@@ -89,9 +89,9 @@ function actorFacts({ actor, assignments }) {
   if (isKnown(actor.lastTransactionMs)) status.push(`last transaction ${count(actor.lastTransactionMs)} ms`);
   const details = [
     `revision ${actor.revision}`,
-    `${actor.transactions} transactions`,
-    `${actor.conflicts} conflicts`,
-    `${actor.unknownOutcomes} unknown outcomes`,
+    plural(actor.transactions, "transaction"),
+    plural(actor.conflicts, "conflict"),
+    plural(actor.unknownOutcomes, "unknown outcome"),
   ];
   const facts = [fact("Actor", h("span", { title: details.join(", ") }, status.join(", ")))];
   if (actor.redisTimeBehindMs) {

@@ -2,7 +2,7 @@
 
 import { h, button, isolated, setText, setAttribute } from "./dom.js";
 import { storeNow } from "./clock.js";
-import { amount, count, duration } from "./format.js";
+import { amount, count, duration, plural } from "./format.js";
 import { CAUSES, COLOURS, lagText, problemLabel, STATES } from "./model.js";
 import { countdown } from "./times.js";
 import { update } from "./update.js";
@@ -220,7 +220,7 @@ export class ShardMap {
         context.strokeRect(x, y, inner, inner);
       }
     }
-    setAttribute(this.canvas, "aria-label", `${count(this.shards.length)} shards; arrow keys choose one`);
+    setAttribute(this.canvas, "aria-label", `${plural(this.shards.length, "shard")}; arrow keys choose one`);
   }
 
   /** @param {GroupModel} model */

@@ -4,7 +4,7 @@ import { h, badge, button, errorLine, fact, placeholder, table } from "./dom.js"
 import { get, getTopGroups } from "./api.js";
 import { storeNow } from "./clock.js";
 import { createStream } from "./create.js";
-import { amount, count, duration, rate, unknown } from "./format.js";
+import { amount, count, duration, plural, rate, unknown } from "./format.js";
 import { deadLettersOf, lagWithParts, oldestOf, sampleAge } from "./lag.js";
 import { Poller } from "./live.js";
 import { canWrite } from "./login.js";
@@ -148,7 +148,7 @@ export class OverviewPage {
       omitted &&
         found.length === groups.length &&
         placeholder(
-          `These most need attention. Use the filter to find ${count(omitted.count)} other groups.`,
+          `These most need attention. Use the filter to find ${plural(omitted.count, "other group")}.`,
         ),
     ];
   }

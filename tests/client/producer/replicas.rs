@@ -42,7 +42,7 @@ async fn frozen_replica_does_not_confirm_a_resend() {
     primary.exec(&["CLIENT", "KILL", "TYPE", "normal"]);
     assert_waits(&mut second, &primary).await;
     let reported = wait_until("health reports the shortfall", async || {
-        replication_error(&producer).contains("0 of the 1 replicas")
+        replication_error(&producer).contains("0 of 1 replica ")
     });
     tokio::select! {
         outcome = &mut second => panic!("the publish did not wait for the replica: {outcome:?}"),

@@ -37,6 +37,16 @@ async fn explains_empty_and_stable_groups() {
 }
 
 #[tokio::test]
+async fn counts_one_message_in_the_singular() {
+    let redis = RedisServer::start();
+    let daemon = Daemon::redis(&redis).long_lease().set("lag", "sample-interval", "200ms").start();
+    group(&daemon.api(), 1).await;
+    redis.exec(&["XADD", "orders:0", "*", "data", "1"]);
+    redis.exec(&["XREADGROUP", "GROUP", "g", "reader", "STREAMS", "orders:0", ">"]);
+    expect(&Cli::for_daemon(&daemon), &[], &["1 message, 0 dead letters", "1 pending message,"]).await;
+}
+
+#[tokio::test]
 async fn explains_stuck_drain() {
     let daemon = Daemon::memory().long_lease().start();
     let (api, cli) = (daemon.api(), Cli::for_daemon(&daemon));

@@ -28,7 +28,7 @@ async fn applies_to_new_streams_but_not_to_existing_keys() {
     fixture.expect("create new --dry-run", 0, &default).await;
     fixture.expect("create new --shards 1", 0, &default).await;
     fixture.expect("create other billing", 0, &default).await;
-    fixture.expect("streams", 0, &["up to 1day"]).await;
+    fixture.expect("streams", 0, &["up to 1 day"]).await;
     fixture.fill("old:0", 3);
     fixture.expect("create old --shards 1", 0, &["is off", "rsc retention old --default"]).await;
     fixture.exec("XGROUP SETID old:0 old $");

@@ -152,7 +152,7 @@ async fn reports_replication_problems() {
         master.command::<String>(&["INFO", "replication"]).await.contains("connected_slaves:2")
     })
     .await;
-    default_tool(&master).doctor().await.expect("replicas", "warning", "1 of 2 replicas are still");
+    default_tool(&master).doctor().await.expect("replicas", "warning", "1 of 2 replicas is still");
 }
 
 #[tokio::test]

@@ -206,8 +206,8 @@ async fn produce(arguments: &ProduceArguments) -> anyhow::Result<ExitCode> {
                 let count = window.messages_in_flight() as u64;
                 anyhow::ensure!(
                     !was_requested,
-                    "aborted by a second signal after publishing {} messages; another {count} from sequence {} may have been published",
-                    counts.published,
+                    "aborted by a second signal after publishing {}; another {count} from sequence {} may have been published",
+                    rsc_protocol::pluralize(counts.published, "message"),
                     sequence - count
                 );
             }
@@ -373,8 +373,8 @@ async fn report(call: &CompletedCall, counts: &mut Counts, shutdown: &mut Shutdo
     let log = Arc::clone(&shutdown.log);
     anyhow::ensure!(
         log.error().is_some() || shutdown.unless_forced(log.write_all(&lines)).await.is_some(),
-        "aborted by a second signal after publishing at least {} messages; --log output is incomplete from sequence {}",
-        counts.published,
+        "aborted by a second signal after publishing at least {}; --log output is incomplete from sequence {}",
+        rsc_protocol::pluralize(counts.published, "message"),
         call.first_sequence
     );
     Ok(())

@@ -76,25 +76,27 @@ impl Warning {
             0 => self.shards.describe(),
             more => format!("{}, and {more} more", self.shards.describe()),
         };
+        let joins = rsc_protocol::pluralize(*times, "join");
+        let times = rsc_protocol::pluralize(*times, "time");
         let other_ids = if self.has_other_ids { ", under this id and others" } else { "" };
         match self.kind {
             WarningKind::KeepsJoining => format!(
-                "member {id:?} joins with every heartbeat (memberEpoch 0) instead of sending its assigned epoch ({times} times from {since} to {last}), and reports reading {shards}{}",
+                "member {id:?} joins with every heartbeat (memberEpoch 0) instead of sending its assigned epoch ({times} from {since} to {last}), and reports reading {shards}{}",
                 self.other_readers(group)
             ),
             WarningKind::NeverDrains => format!(
-                "member {id:?} was fenced {times} times from {since} to {last} for not releasing shards in time, and may block rebalancing again after each rejoin"
+                "member {id:?} was fenced {times} from {since} to {last} for not releasing shards in time, and may block rebalancing again after each rejoin"
             ),
             WarningKind::Zombie => format!(
-                "a process of {id:?} is no longer a member but has not stopped: it was rejected {times} times from {since} to {last} and still reports reading {shards}{}",
+                "a process of {id:?} is no longer a member but has not stopped: it was rejected {times} from {since} to {last} and still reports reading {shards}{}",
                 self.other_readers(group)
             ),
             WarningKind::FencedAgain => format!(
-                "member {id:?} was fenced {times} times since {since}{other_ids}, last at {last}, for reporting shards it does not own, and may be reading {shards}{}",
+                "member {id:?} was fenced {times} since {since}{other_ids}, last at {last}, for reporting shards it does not own, and may be reading {shards}{}",
                 self.other_readers(group)
             ),
             WarningKind::DuplicateId => format!(
-                "member id {id:?} is used by more than one process, or its process is in a crash loop: {times} joins from {since} to {last} conflicted with another process"
+                "member id {id:?} is used by more than one process, or its process is in a crash loop: {joins} from {since} to {last} conflicted with another process"
             ),
         }
     }

@@ -95,7 +95,7 @@ pub(super) async fn check_ids(
         }
     }
     if !ahead.is_empty() {
-        let longest = humantime::format_duration(Duration::from_secs(longest.as_secs()));
+        let longest = rsc_protocol::duration::format(Duration::from_secs(longest.as_secs()));
         report.warning(
             "shard.clock",
             prefix,

@@ -70,10 +70,14 @@ fn check_synchronized(master: &ServerInfo, info: &Info, report: &mut Report) -> 
     let loading =
         rows.filter(|row| !row.contains("state=online") && !row.contains("state=stable_sync")).count() as u64;
     if loading > 0 {
+        let verb = if loading == 1 { "is" } else { "are" };
         report.warning(
             ID,
             master.address(),
-            format!("{loading} of {listed} replicas are still synchronizing, and confirm no writes"),
+            format!(
+                "{loading} of {} {verb} still synchronizing, and cannot confirm writes",
+                rsc_protocol::pluralize(listed, "replica")
+            ),
             "restart no server until they have finished",
         );
     }

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use humantime::format_duration;
 use rsc_group_core::ShardSet;
+use rsc_protocol::duration;
 use rsc_protocol::{GroupKey, redis_quote, shell_command};
 use rsc_store::{StoreError, StreamData, StreamMetadata, TrimScope};
 
@@ -90,7 +90,7 @@ fn report_unreadable(redis: &RedisContext, prefix: &str, error: &StoreError, rep
 }
 
 fn report_holder(prefix: &str, name: &str, overdue_ms: u64, report: &mut Report) {
-    let overdue = format_duration(Duration::from_secs(overdue_ms / 1_000));
+    let overdue = duration::format(Duration::from_secs(overdue_ms / 1_000));
     let delete = shell_command("delete", &[prefix, name], "--from-redis --reason TEXT");
     report.warning(
         "retention",

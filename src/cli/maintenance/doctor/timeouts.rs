@@ -1,8 +1,6 @@
 //! Checks for timeouts that are valid individually but conflict in practice.
 
-use std::time::Duration;
-
-use humantime::format_duration;
+use rsc_protocol::duration;
 
 use super::format::addresses;
 use super::query::{Queried, ServerInfo};
@@ -81,7 +79,7 @@ fn conflicts(config: &Config) -> Vec<(&'static str, String, String)> {
     let coordination = &config.coordination;
     let producer = &config.producer;
     let mut found = Vec::new();
-    let display = |duration: Duration| format_duration(duration).to_string();
+    let display = duration::format;
     let ninth = coordination.member_lease_ttl / 9;
     if redis.command_timeout > ninth {
         found.push((

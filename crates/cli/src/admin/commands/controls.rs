@@ -105,7 +105,7 @@ pub struct SeekArguments {
 }
 
 pub(super) fn format_millis(millis: u64) -> String {
-    humantime::format_duration(Duration::from_millis(millis)).to_string()
+    rsc_protocol::duration::format(Duration::from_millis(millis))
 }
 
 impl ControlArguments {

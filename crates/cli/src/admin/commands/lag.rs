@@ -199,16 +199,12 @@ fn millis(value: u64) -> String {
 
 /// Describes a group's total backlog and the age of the sample.
 pub(crate) fn describe_sample(group: &GroupLag) -> String {
-    if group.total.is_none() {
-        return "lag has not been sampled".to_owned();
-    }
-    let [lag, unread, pending, _, age] =
+    let Some(total) = group.total else { return "lag has not been sampled".to_owned() };
+    let pending = pluralize(total.pending, "pending message");
+    let [lag, unread, .., age] =
         backlog_fields(group.total).map(|field| field.text.replace(">=", "at least "));
     let oldest = if age == NONE { String::new() } else { format!(", the oldest {age} old") };
-    format!(
-        "lag {lag}: {unread} unread and {pending} pending messages{oldest} (sampled {})",
-        sample_age(group).text
-    )
+    format!("lag {lag}: {unread} unread and {pending}{oldest} (sampled {})", sample_age(group).text)
 }
 
 pub(crate) async fn repair(

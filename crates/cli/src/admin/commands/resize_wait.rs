@@ -216,7 +216,7 @@ impl<'a> ResizeWaiter<'a> {
         };
         let mut lines = vec![format!(
             "{subject} did not complete within {}, and was not cancelled",
-            humantime::format_duration(self.timeout.unwrap_or_default())
+            rsc_protocol::duration::format(self.timeout.unwrap_or_default())
         )];
         lines.extend(describe_progress(&status.migrations, local_time()));
         lines.extend(describe_waiting_groups(&status.groups));

@@ -10,11 +10,11 @@ use serde::Deserialize;
 
 use super::details::GroupDetails;
 use crate::admin::commands::controls::format_millis;
-use crate::admin::commands::lag::{backlog_fields, describe_sample, rate};
+use crate::admin::commands::lag::{describe_sample, rate};
 use crate::admin::commands::migrations::describe_change;
 use crate::admin::commands::problems;
 use crate::admin::error::CommandResult;
-use crate::admin::output::format::{duration, escaped, field, migration_state, or_unknown, plain, wire_name};
+use crate::admin::output::format::{duration, escaped, field, migration_state, plain, unknown, wire_name};
 use crate::admin::output::screen::Screen;
 use crate::admin::output::table::TableBuilder;
 
@@ -86,7 +86,7 @@ pub(super) fn print(
     }
 
     add("backlog", describe_sample(lag));
-    if lag.total.is_some() {
+    if let Some(total) = lag.total {
         add(
             "rates",
             format!(
@@ -95,11 +95,11 @@ pub(super) fn print(
                 rate(lag.ack_rate).text
             ),
         );
-        let [.., length, _] = backlog_fields(lag.total);
-        add(
-            "stored",
-            format!("{} messages, {} dead letters", length.text, or_unknown(lag.dead_letters).text),
-        );
+        let dead_letters = match lag.dead_letters {
+            Some(count) => pluralize(count, "dead letter"),
+            None => format!("{} dead letters", unknown().text),
+        };
+        add("stored", format!("{}, {dead_letters}", pluralize(total.length, "message")));
     }
 
     if shows_all {
