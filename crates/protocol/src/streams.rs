@@ -178,6 +178,9 @@ open_enum! {
         Pending,
         /// A seek may move the group's cursor back to the message.
         Seeking,
+        /// So many keys have a pending message before this one that retention cannot tell which newer
+        /// messages must stay.
+        TooManyKeys,
         /// The group has not read the message.
         Undelivered,
     }

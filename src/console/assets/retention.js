@@ -11,6 +11,7 @@ const HOUR_MS = 3_600_000;
 /** @type {Record<string, string>} */
 const CAUSES = {
   PENDING: "has not acknowledged",
+  TOO_MANY_KEYS: "has pending messages of too many keys, so retention stops at",
   UNDELIVERED: "has not read",
   GROUP_MISSING: "is missing in Redis and would start at",
 };

@@ -143,3 +143,78 @@ async fn memory_pressure_leaves_no_older_message_in_the_shard_that_a_key_has_lef
     wait_until("the new shard is trimmed", async || fixture.length("orders:2") < 3).await;
     assert_eq!(fixture.letters("orders:1"), "a");
 }
+
+#[tokio::test]
+async fn keeps_the_newest_message_of_a_key_that_is_pending_in_the_shard_that_it_has_left() {
+    let fixture = Fixture::new().await;
+    let pending = fixture.handle("orders:1", "xAxB", 1);
+    fixture.expect("scale orders 3 --reason r --wait", 0, &[]).await;
+    fixture.handle("orders:2", "axbxaxbxz", 1);
+    fixture.expect("retention orders --window 0s --reason r", 0, &[]).await;
+    fixture.wait_for_letters("orders:2", "abz").await;
+    assert_eq!(fixture.letters("orders:1"), "ab");
+
+    fixture.exec(&format!("XACK orders:1 billing {}", pending[1]));
+    fixture.wait_for_letters("orders:2", "az").await;
+    assert_eq!(fixture.letters("orders:1"), "a");
+
+    fixture.handle("orders:2", "xaxz", 1);
+    fixture.exec(&format!("XACK orders:1 billing {}", pending[0]));
+    fixture.wait_for_letters("orders:2", "").await;
+    assert_eq!(fixture.letters("orders:1"), "");
+}
+
+#[tokio::test]
+async fn memory_pressure_trims_a_key_that_is_pending_in_another_shard_and_a_seek_warns() {
+    let fixture = Fixture::new().await;
+    fixture.handle("orders:1", "A", 1);
+    fixture.expect("scale orders 3 --reason r --wait", 0, &[]).await;
+    fixture.handle("orders:2", "a", 3);
+    fixture.expect("retention orders --default --reason r", 0, &[]).await;
+    fixture.exec("CONFIG SET maxmemory 1");
+    fixture.wait_for_letters("orders:2", "").await;
+    fixture.exec("CONFIG SET maxmemory 0");
+    let earliest = "seek orders mail --to earliest --reason r --dry-run";
+    fixture.expect(earliest, 0, &["the history is complete only from 20"]).await;
+}
+
+#[tokio::test]
+async fn keeps_the_newest_message_of_a_key_whose_pending_message_is_large() {
+    let fixture = Fixture::new().await;
+    let payload = "x".repeat(2 << 20);
+    let large: String = fixture.redis.query(&["XADD", "orders:0", "*", "rsc-key", "a", "data", &payload]);
+    fixture.handle("orders:0", "xaxaxz", 1);
+    fixture.exec(&format!("XCLAIM orders:0 billing c 0 {large} FORCE JUSTID"));
+    fixture.expect("retention orders --window 0s --reason r", 0, &[]).await;
+    wait_until("the shard is swept", async || fixture.length("orders:0") <= 3).await;
+    assert_eq!(fixture.letters("orders:0"), "aaz");
+}
+
+/// Publishes 100,001 messages with different keys, which `billing` leaves pending. The last key is `a`.
+const LEAVE_MANY_KEYS_PENDING: &str = "
+    for number = 1, 100000 do redis.call('XADD', KEYS[1], '*', 'rsc-key', number) end
+    local last = redis.call('XADD', KEYS[1], '*', 'rsc-key', 'a')
+    redis.call('XREADGROUP', 'GROUP', 'billing', 'c', 'STREAMS', KEYS[1], '>')
+    return last";
+
+#[tokio::test]
+async fn stops_and_says_so_where_too_many_keys_are_pending() {
+    let fixture = Fixture::new().await;
+    let last: String = fixture.redis.query(&["EVAL", LEAVE_MANY_KEYS_PENDING, "1", "orders:0"]);
+    fixture.handle("orders:0", "axz", 1);
+    fixture.expect("scale orders 3 --reason r --wait", 0, &[]).await;
+    fixture.handle("orders:2", "axz", 1);
+    fixture.expect("retention orders --window 0s --reason r", 0, &[]).await;
+    let explanation = format!(
+        "\"billing\" holds back shard 0: too many keys have pending messages, so retention stops at message \
+         {last}"
+    );
+    let is_stopped = async || fixture.rsc("retention orders").await.stdout.contains(&explanation);
+    wait_until("retention stops", is_stopped).await;
+    assert_eq!((fixture.length("orders:0"), fixture.length("orders:2")), (100_004, 3));
+
+    fixture.exec("XGROUP DELCONSUMER orders:0 billing c");
+    wait_until("retention goes on", async || !is_stopped().await).await;
+    fixture.wait_for_letters("orders:2", "").await;
+    assert_eq!(fixture.length("orders:0"), 0);
+}

@@ -28,7 +28,7 @@ pub const MAX_COPIED_BYTES: usize = 64 << 20;
 #[async_trait]
 pub trait StreamData: Send + Sync + 'static {
     /// Atomically trims the start of a shard, up to the first message that a Redis consumer group needs
-    /// or that is outside `scope`. Removes at most `limit`, which must not be 0, and about 10,000.
+    /// or that is outside `scope`. Removes at most `limit`, which may be 0, and about 10,000.
     ///
     /// Nothing is trimmed after `not_after` on the shard server's clock. Without `not_after`, the
     /// messages are only counted.

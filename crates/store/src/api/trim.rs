@@ -37,6 +37,8 @@ pub struct Trim {
     pub pending: u64,
     /// The group that holds back the oldest message outside the window.
     pub holder: Option<TrimHolder>,
+    /// The group with the most pending entries, if there are any.
+    pub most_pending_group: Option<String>,
 }
 
 /// A Redis consumer group that keeps a shard from being trimmed up to the window.
@@ -70,6 +72,6 @@ pub struct DeliveredMessage {
     pub id: EntryId,
     /// The number of groups in which it is pending.
     pub pending_entries: u64,
-    /// Its `rsc-key`, or the hash of a long one. May be missing from a message above 1 MiB.
+    /// A hash of its `rsc-key`, if it has one.
     pub key: Option<Vec<u8>>,
 }

@@ -193,6 +193,9 @@ fn describe_holder(stream: &str, holder: &RetentionHolder) -> String {
             Some(position) => format!("it is seeking to {position}"),
             None => "it is seeking".to_owned(),
         },
+        RetentionHoldReason::TooManyKeys => {
+            format!("too many keys have pending messages, so retention stops at {message}")
+        }
         RetentionHoldReason::Undelivered => format!("it has not read {message}"),
         RetentionHoldReason::Other(reason) => format!("{} at {message}", reason.as_str()),
     };

@@ -15,7 +15,7 @@ use rsc_protocol::streams::{
 };
 use rsc_store::{MutexToken, StreamSettings, Trim, TrimHolder};
 
-use super::sweep::Sweeps;
+use super::sweep::{KeyProtection, Sweeps};
 use super::trim_shard::{ShardTrim, scope, trim_shards, trimmed_shards};
 use crate::admin::validate::check_request;
 use crate::data::DataOperations;
@@ -34,7 +34,15 @@ impl DataOperations {
     pub async fn retention(&self, prefix: &str) -> Result<RetentionResponse> {
         let stream = Stream::load_existing(&self.catalog, prefix).await?;
         let retention = stream.settings.retention();
-        preview(&self.storage, prefix, stream, retention).await
+        let mut response = preview(&self.storage, prefix, stream, retention).await?;
+        if retention.window_ms.is_some() {
+            // Only a pass reads far enough to find these.
+            let of_last_pass = self.held.of(prefix).into_iter();
+            let stopped = of_last_pass.filter(|holder| holder.reason == RetentionHoldReason::TooManyKeys);
+            response.held_by.extend(stopped);
+            response.held_by.sort_by_key(|holder| holder.oldest_id);
+        }
+        Ok(response)
     }
 
     /// Returns, by stream prefix and group, for how many milliseconds the oldest message that the group
@@ -182,12 +190,15 @@ async fn preview(
     let stream = stream.with_absent_groups(storage, prefix).await?;
     let trims = count_trimmable(storage, prefix, &stream, window_ms).await?;
     response.held_by = holders_of(&stream, &trims);
+    let protection = &KeyProtection::default();
     let mut sweeps = Vec::new();
     for (ShardTrim { scope, limit, .. }, trim) in trims {
         response.trimmable += trim.count;
         response.trimmable_is_at_least |= trim.more;
         if trim.is_blocked && trim.pending > 0 && !trim.more {
-            sweeps.push(async move { Sweeps::default().advance(messages, &scope, limit, None).await });
+            sweeps.push(
+                async move { Sweeps::default().advance(messages, &scope, limit, None, protection).await },
+            );
         }
     }
     let mut sweeps = futures_util::stream::iter(sweeps).buffer_unordered(messages.concurrency(1));

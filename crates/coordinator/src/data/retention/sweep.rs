@@ -19,18 +19,37 @@
 //! - It is still pending, so a consumer has handled the key out of order. Keeping all later messages
 //!   could fill Redis, so the sweep keeps the newest one.
 //!
+//! A resize moves keys, so the pending message can be in another shard. The pass then names such keys in
+//! [`KeyProtection::older_keys`], and a sweep keeps the newest message of each for as long as it does.
+//!
 //! Each instance has its own sweeps, in memory. A new sweep is always safe, and only repeats work.
 
 use std::collections::hash_map::Entry;
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::hash::{BuildHasher, RandomState};
+use std::sync::LazyLock;
 
 use rsc_protocol::Timestamp;
 use rsc_protocol::monitoring::EntryId;
 use rsc_store::{DeliveredMessage, MessageStore, StoreError, TrimScope};
 
-/// Limits a sweep to about 10 MiB. Further keys are treated like messages without a key.
+/// Limits a sweep to about 10 MiB. [`KeyProtection::stops_at_key_limit`] says what happens beyond it.
 const MAX_KEPT_KEYS: usize = 100_000;
+/// The most messages of former [older keys](KeyProtection::older_keys) that one call deletes.
+const MAX_RELEASED: u64 = 500;
+
+/// All sweeps share it, so that they can compare their keys.
+static KEY_HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
+
+/// The rules by which a pass keeps a key's older messages from outliving its newest one.
+#[derive(Default)]
+pub(super) struct KeyProtection {
+    /// The hashes of the keys of which some shard still has a message from before a resize.
+    pub(super) older_keys: HashSet<u64>,
+    /// Whether a sweep stops at the first key that it cannot remember. Otherwise it treats further keys
+    /// like messages without a key.
+    pub(super) stops_at_key_limit: bool,
+}
 
 /// The sweeps of a shard.
 #[derive(Default)]
@@ -71,6 +90,17 @@ impl Sweeps {
     /// Returns the number of messages that were pending when they were listed.
     pub(super) fn passed_pending(&self) -> u64 {
         self.leader.passed.pending
+    }
+
+    /// Returns the hashes of the keys that may have a pending message from before a time in milliseconds.
+    pub(super) fn kept_keys_before(&self, before_ms: u64) -> impl Iterator<Item = u64> {
+        let kept_keys = self.leader.kept_keys.iter();
+        kept_keys.filter(move |(_, key)| key.first_pending.milliseconds < before_ms).map(|(hash, _)| *hash)
+    }
+
+    /// Returns the first pending message whose key did not fit among the kept ones.
+    pub(super) fn key_limit_reached_at(&self) -> Option<EntryId> {
+        self.leader.key_limit_reached_at
     }
 
     /// Returns whether acknowledged messages may be left behind the leader, for later passes to find.
@@ -131,6 +161,7 @@ impl Sweeps {
         scope: &TrimScope,
         limit: u64,
         not_after: Option<Timestamp>,
+        protection: &KeyProtection,
     ) -> Result<Swept, StoreError> {
         if self.behind_leader == BehindLeader::NotCounted {
             self.count_behind_leader(store, scope).await?;
@@ -138,7 +169,7 @@ impl Sweeps {
         // The sweep with the oldest messages goes first.
         if self.scout_allowance > 0 && self.scout.passed.last_id < self.follower.passed.last_id {
             let pending_before = self.scout.passed.pending;
-            let swept = self.scout.advance(store, scope, limit, not_after).await?;
+            let swept = self.scout.advance(store, scope, limit, not_after, protection).await?;
             let listed = self.scout.passed.pending.saturating_sub(pending_before);
             self.scout_allowance = if swept.more { self.scout_allowance.saturating_sub(listed) } else { 0 };
             return Ok(Swept { more: true, ..swept });
@@ -147,7 +178,7 @@ impl Sweeps {
         self.scout_allowance = 0;
         if self.allowance > 0 {
             let pending_before = self.follower.passed.pending;
-            let swept = self.follower.advance(store, scope, limit, not_after).await?;
+            let swept = self.follower.advance(store, scope, limit, not_after, protection).await?;
             let listed = self.follower.passed.pending.saturating_sub(pending_before);
             self.allowance = self.allowance.saturating_sub(listed);
             if self.has_follower_caught_up(swept.more) {
@@ -160,7 +191,7 @@ impl Sweeps {
                 return Ok(Swept { more: true, ..swept });
             }
         }
-        self.leader.advance(store, scope, limit, not_after).await
+        self.leader.advance(store, scope, limit, not_after, protection).await
     }
 }
 
@@ -170,7 +201,10 @@ struct Sweep {
     passed: Passed,
     /// By the hash of the key.
     kept_keys: HashMap<u64, KeptKey>,
-    hasher: RandomState,
+    /// The first pending message for whose key `kept_keys` had no room.
+    key_limit_reached_at: Option<EntryId>,
+    /// The newest message of each [older key](KeyProtection::older_keys), by the hash of the key.
+    newest_of_older_keys: HashMap<u64, EntryId>,
     /// Where the next pass continues instead, because a kept key's message has been acknowledged.
     rewind_to: Option<Passed>,
     /// The messages that it has passed, but whose deletion has failed.
@@ -214,6 +248,8 @@ impl Sweep {
         for key in self.kept_keys.values_mut() {
             key.newest.take_if(|newest| *newest > earlier.last_id);
         }
+        self.key_limit_reached_at.take_if(|id| *id > earlier.last_id);
+        self.newest_of_older_keys.retain(|_, newest| *newest <= earlier.last_id);
     }
 
     async fn advance(
@@ -222,13 +258,20 @@ impl Sweep {
         scope: &TrimScope,
         limit: u64,
         not_after: Option<Timestamp>,
+        protection: &KeyProtection,
     ) -> Result<Swept, StoreError> {
         let mut more = true;
         let mut ids = std::mem::take(&mut self.undeleted);
         if ids.is_empty() {
+            ids = self.release_former_older_keys(scope, limit, protection);
+        }
+        if ids.is_empty() {
+            if self.is_stopped(protection) {
+                return Ok(Swept { count: 0, more: false });
+            }
             let page = store.list_delivered(scope, self.passed.last_id).await?;
             let finished = self.find_finished(store, scope, &page.messages).await?;
-            ids = self.select(&page.messages, &finished, limit);
+            ids = self.select(&page.messages, &finished, limit, protection);
             more = page.more || ids.len() as u64 >= limit;
         }
         let Some(not_after) = not_after.filter(|_| !ids.is_empty()) else {
@@ -248,8 +291,26 @@ impl Sweep {
         }
     }
 
-    fn hash_of(&self, message: &DeliveredMessage) -> Option<u64> {
-        message.key.as_ref().map(|key| self.hasher.hash_one(key))
+    fn is_stopped(&self, protection: &KeyProtection) -> bool {
+        protection.stops_at_key_limit && self.key_limit_reached_at.is_some()
+    }
+
+    /// Gives up some of the messages in `scope` whose keys no longer have an older one, and returns them in
+    /// ascending order.
+    fn release_former_older_keys(
+        &mut self,
+        scope: &TrimScope,
+        limit: u64,
+        protection: &KeyProtection,
+    ) -> Vec<EntryId> {
+        let released = self.newest_of_older_keys.extract_if(|hash, newest| {
+            let is_in_scope = scope.before_ms.is_none_or(|before_ms| newest.milliseconds < before_ms);
+            is_in_scope && !protection.older_keys.contains(hash)
+        });
+        let count = usize::try_from(limit.min(MAX_RELEASED)).unwrap_or(usize::MAX);
+        let mut ids: Vec<EntryId> = released.take(count).map(|(_, newest)| newest).collect();
+        ids.sort_unstable();
+        ids
     }
 
     /// Returns the first pending messages that are no longer pending, for the kept keys that have an
@@ -261,7 +322,7 @@ impl Sweep {
         messages: &[DeliveredMessage],
     ) -> Result<BTreeSet<EntryId>, StoreError> {
         let acknowledged = messages.iter().filter(|message| message.pending_entries == 0);
-        let keys = acknowledged.filter_map(|message| self.kept_keys.get(&self.hash_of(message)?));
+        let keys = acknowledged.filter_map(|message| self.kept_keys.get(&hash_of(message)?));
         let mut ids: BTreeSet<EntryId> = keys.map(|key| key.first_pending).collect();
         if !ids.is_empty() {
             for id in store.still_pending(scope, &Vec::from_iter(ids.iter().copied())).await? {
@@ -277,16 +338,17 @@ impl Sweep {
         messages: &[DeliveredMessage],
         finished: &BTreeSet<EntryId>,
         limit: u64,
+        protection: &KeyProtection,
     ) -> Vec<EntryId> {
         let mut ids = Vec::new();
         for message in messages {
-            if ids.len() as u64 >= limit {
+            if ids.len() as u64 >= limit || self.is_stopped(protection) {
                 break;
             }
             if message.pending_entries > 0 {
                 self.keep(message);
             } else {
-                self.pass_acknowledged(message, finished, &mut ids);
+                self.pass_acknowledged(message, finished, protection, &mut ids);
             }
             self.passed.last_id = message.id;
         }
@@ -295,7 +357,7 @@ impl Sweep {
     }
 
     fn keep(&mut self, message: &DeliveredMessage) {
-        if let Some(hash) = self.hash_of(message) {
+        if let Some(hash) = hash_of(message) {
             if let Some(key) = self.kept_keys.get_mut(&hash) {
                 key.has_more_pending = true;
             } else if self.kept_keys.len() < MAX_KEPT_KEYS {
@@ -306,6 +368,8 @@ impl Sweep {
                     newest: None,
                 };
                 self.kept_keys.insert(hash, key);
+            } else {
+                self.key_limit_reached_at.get_or_insert(message.id);
             }
         }
         self.passed.pending += 1;
@@ -317,20 +381,32 @@ impl Sweep {
         &mut self,
         message: &DeliveredMessage,
         finished: &BTreeSet<EntryId>,
+        protection: &KeyProtection,
         deletable: &mut Vec<EntryId>,
     ) {
-        let Some(Entry::Occupied(mut kept)) = self.hash_of(message).map(|hash| self.kept_keys.entry(hash))
-        else {
-            return deletable.push(message.id);
-        };
-        let key = kept.get_mut();
-        if !finished.contains(&key.first_pending) {
-            deletable.extend(key.newest.replace(message.id));
-        } else if key.has_more_pending {
-            self.rewind_to = Some(self.rewind_to.map_or(key.before, |other| other.min(key.before)));
-        } else {
-            deletable.extend([key.first_pending, message.id].into_iter().chain(key.newest));
+        let Some(hash) = hash_of(message) else { return deletable.push(message.id) };
+        deletable.extend(self.newest_of_older_keys.remove(&hash));
+        if let Entry::Occupied(mut kept) = self.kept_keys.entry(hash) {
+            let key = kept.get_mut();
+            if !finished.contains(&key.first_pending) {
+                return deletable.extend(key.newest.replace(message.id));
+            }
+            if key.has_more_pending {
+                self.rewind_to = Some(self.rewind_to.map_or(key.before, |other| other.min(key.before)));
+                return;
+            }
+            deletable.push(key.first_pending);
+            deletable.extend(key.newest);
             kept.remove();
         }
+        if protection.older_keys.contains(&hash) {
+            self.newest_of_older_keys.insert(hash, message.id);
+        } else {
+            deletable.push(message.id);
+        }
     }
+}
+
+fn hash_of(message: &DeliveredMessage) -> Option<u64> {
+    message.key.as_ref().map(|key| KEY_HASHER.hash_one(key))
 }

@@ -3,6 +3,9 @@
 //! A pass runs in [stages](super::trim_stages). In each, it trims the start of every shard, and then
 //! [sweeps](super::sweep) the shards in which a pending message has stopped that.
 //!
+//! A pending message from before a resize outlives its stage, and its key may continue in any shard. Under
+//! a window, the later stages then only sweep, which lets them keep that key's newest messages.
+//!
 //! A pass reads the group index only once. A creation therefore adds its groups to the stream's
 //! settings before it writes them, and each batch of shards reads that list under the stream mutex.
 
@@ -14,17 +17,19 @@ use rsc_actors::error::Result;
 use rsc_group_core::ShardSet;
 use rsc_protocol::GroupKey;
 use rsc_protocol::monitoring::EntryId;
+use rsc_protocol::streams::RetentionHoldReason;
 use rsc_store::{MutexToken, StreamSettings, Trim, TrimHolder, TrimScope};
 use tokio::time::Instant;
 
 use super::idle_streams::VisitedShards;
 use super::settings::summarize_holders;
-use super::sweep::Sweeps;
+use super::sweep::{KeyProtection, Sweeps};
 use super::trim_shard::{ShardTrim, scope, trim_shards, trimmed_shards};
 use super::trim_stages::{self, Stage};
 use crate::data::DataOperations;
 use crate::data::stream::{Stream, failed};
 use crate::metrics;
+use crate::stream::samples::unix_millis;
 use crate::stream::stream_lock;
 
 /// Shards trimmed per acquisition of the stream mutex.
@@ -114,9 +119,9 @@ pub(super) async fn trim_oldest(
 
 /// The acknowledged messages that a pass removes from a stream.
 enum Goal {
-    /// Those outside the window.
+    /// Those outside the window, but no key's newest while it has an older one.
     Window,
-    /// This many of the oldest, by shard.
+    /// This many of the oldest, by shard. Memory is short, so only each shard's own keys are protected.
     Oldest(BTreeMap<u32, u64>),
 }
 
@@ -127,6 +132,7 @@ struct TrimPass<'p> {
     /// The current stage and the later ones. The first batch plans them.
     stages: VecDeque<Stage>,
     current: StageProgress,
+    protection: KeyProtection,
     /// The number of messages removed so far, by shard.
     trimmed: BTreeMap<u32, u64>,
     visited: ShardSet,
@@ -146,6 +152,10 @@ struct StageProgress {
     finished: ShardSet,
     /// Whether a group needs one of the stage's messages.
     is_blocked: bool,
+    /// Whether a seek has kept the stage from reading a shard.
+    has_skipped_shard: bool,
+    /// The shards that were swept, each with the group that has most of its pending entries, if any.
+    swept: BTreeMap<u32, Option<String>>,
 }
 
 impl StageProgress {
@@ -163,6 +173,10 @@ impl<'p> TrimPass<'p> {
         TrimPass {
             data,
             prefix,
+            protection: KeyProtection {
+                stops_at_key_limit: matches!(goal, Goal::Window),
+                ..KeyProtection::default()
+            },
             goal,
             stages: VecDeque::new(),
             current: StageProgress::default(),
@@ -224,16 +238,20 @@ impl<'p> TrimPass<'p> {
                     .await?;
         }
         let end = Instant::now() + BATCH_TIME;
-        while let Some(&stage) = self.stages.front() {
+        while let Some(stage) = &self.stages.front().cloned() {
             let calls = self.next_calls(stream, token, &shards, stage, window_ms).await?;
             self.trim_and_sweep(stream, calls, stage, &mut progress.sweeps).await?;
             if !self.unfinished(&shards, stage).is_empty() {
                 break;
             }
-            if let Some(epoch) = stage.covered_epoch.filter(|_| !self.current.is_blocked) {
+            let is_cleared = !self.current.is_blocked && self.protection.older_keys.is_empty();
+            if let Some(epoch) = stage.covered_epoch.filter(|_| is_cleared) {
                 progress.cleared_epoch = epoch;
             }
             self.stages.pop_front();
+            if matches!(self.goal, Goal::Window) {
+                self.protect_remaining_keys(stage, &progress.sweeps, window_ms).await?;
+            }
             self.current = StageProgress::default();
             if shards.iter().all(|shard| self.remaining(shard) == 0) {
                 self.stages.clear();
@@ -241,6 +259,42 @@ impl<'p> TrimPass<'p> {
             if Instant::now() >= end {
                 break;
             }
+        }
+        Ok(())
+    }
+
+    /// Has the later stages protect the keys of the pending messages that `stage` has left. Ends the pass
+    /// instead if some of those keys are unknown.
+    async fn protect_remaining_keys(
+        &mut self,
+        stage: &Stage,
+        sweeps: &BTreeMap<u32, Sweeps>,
+        window_ms: u64,
+    ) -> Result<()> {
+        let mut stops = Vec::new();
+        for (shard, most_pending_group) in std::mem::take(&mut self.current.swept) {
+            let Some(of_shard) = sweeps.get(&shard) else { continue };
+            let before_ms = stage.before_ms(shard).unwrap_or(u64::MAX);
+            if let Some(oldest_id) = of_shard.key_limit_reached_at().filter(|id| id.milliseconds < before_ms)
+            {
+                stops.push((shard, most_pending_group, oldest_id));
+            } else if !self.stages.is_empty() {
+                self.protection.older_keys.extend(of_shard.kept_keys_before(before_ms));
+            }
+        }
+        if self.current.has_skipped_shard {
+            self.stages.clear();
+        }
+        if stops.is_empty() {
+            return Ok(());
+        }
+        self.stages.clear();
+        let now_ms = unix_millis(self.data.storage.redis_time(self.prefix).await?);
+        for (shard, most_pending_group, oldest_id) in stops {
+            let Some(consumer_group) = most_pending_group else { continue };
+            let overdue_ms = now_ms.saturating_sub(window_ms).saturating_sub(oldest_id.milliseconds);
+            let reason = RetentionHoldReason::TooManyKeys;
+            self.holders.insert(shard, TrimHolder { consumer_group, reason, oldest_id, overdue_ms });
         }
         Ok(())
     }
@@ -262,18 +316,23 @@ impl<'p> TrimPass<'p> {
     }
 
     /// Returns how many more messages `stage` may remove from a shard.
-    fn limit(&self, shard: u32, stage: Stage) -> u64 {
+    fn limit(&self, shard: u32, stage: &Stage) -> u64 {
         if stage.ends_resize { u64::MAX } else { self.remaining(shard) }
     }
 
     /// Returns the shards that need another call.
     ///
     /// Shards with the fewest calls go first, so that one long shard cannot starve the others.
-    fn unfinished(&self, shards: &ShardSet, stage: Stage) -> Vec<u32> {
+    fn unfinished(&self, shards: &ShardSet, stage: &Stage) -> Vec<u32> {
         let mut unfinished: Vec<u32> = shards.minus(&self.current.finished).iter().collect();
         unfinished.retain(|shard| self.limit(*shard, stage) > 0);
         unfinished.sort_by_key(|shard| self.current.calls.get(shard).copied().unwrap_or(0));
         unfinished
+    }
+
+    /// Returns whether the start of a shard may have messages that must stay although no group needs them.
+    fn only_sweeps(&self) -> bool {
+        !self.protection.older_keys.is_empty()
     }
 
     async fn next_calls(
@@ -281,23 +340,25 @@ impl<'p> TrimPass<'p> {
         stream: &Stream,
         token: &MutexToken,
         shards: &ShardSet,
-        stage: Stage,
+        stage: &Stage,
         window_ms: u64,
     ) -> Result<Vec<ShardTrim>> {
         let mut next = self.unfinished(shards, stage);
         next.truncate(SHARDS_PER_BATCH);
         let batch: ShardSet = next.iter().copied().collect();
         let deadlines = stream_lock::shard_deadlines(&self.data.storage, self.prefix, token, &batch).await?;
+        // That message's key may continue in another shard.
+        let includes_last_delivered =
+            stage.ends_resize || (matches!(self.goal, Goal::Window) && self.stages.len() > 1);
         let to_call = |shard| {
             let scope = TrimScope {
-                before_ms: stage.before_ms,
-                // That message's key may continue in another shard.
-                includes_last_delivered: stage.ends_resize,
+                before_ms: stage.before_ms(shard),
+                includes_last_delivered,
                 ..scope(self.prefix, stream, shard, window_ms)
             };
             Some(ShardTrim {
                 scope,
-                limit: self.limit(shard, stage),
+                limit: if self.only_sweeps() { 0 } else { self.limit(shard, stage) },
                 not_after: Some(*deadlines.get(&shard)?),
             })
         };
@@ -308,26 +369,32 @@ impl<'p> TrimPass<'p> {
         &mut self,
         stream: &Stream,
         calls: Vec<ShardTrim>,
-        stage: Stage,
+        stage: &Stage,
         sweeps: &mut BTreeMap<u32, Sweeps>,
     ) -> Result<()> {
         let all_passed: u64 = sweeps.values().map(Sweeps::passed_pending).sum();
         let mut to_sweep = VecDeque::new();
         for (call, trim) in trim_shards(&self.data.storage, stream, calls).await? {
             let shard = call.scope.shard;
-            let Trim { count, more, is_blocked, pending, holder } = trim;
+            let Trim { count, more, is_blocked, pending, holder, most_pending_group } = trim;
             self.count(shard, count);
+            self.current.has_skipped_shard |=
+                holder.as_ref().is_some_and(|holder| holder.reason == RetentionHoldReason::Seeking);
             self.holders.extend(holder.map(|holder| (shard, holder)));
             self.current.is_blocked |= is_blocked;
             if pending == 0 {
-                sweeps.remove(&shard);
+                if !self.only_sweeps() {
+                    sweeps.remove(&shard);
+                }
             } else if !self.visited.contains(shard) {
                 let of_shard = sweeps.entry(shard).or_default();
                 let allowance = (RELISTED_PER_PASS * of_shard.passed_pending()).div_ceil(all_passed.max(1));
                 of_shard.begin_pass(pending, allowance.max(1));
             }
             self.visited.insert(shard);
-            if is_blocked && pending > 0 && !more {
+            let needs_sweep = if self.only_sweeps() { more } else { is_blocked && pending > 0 && !more };
+            if needs_sweep {
+                self.current.swept.insert(shard, most_pending_group);
                 to_sweep.push_back(call);
             } else {
                 self.current.record(shard, more);
@@ -340,7 +407,7 @@ impl<'p> TrimPass<'p> {
     async fn sweep(
         &mut self,
         mut calls: VecDeque<ShardTrim>,
-        stage: Stage,
+        stage: &Stage,
         sweeps: &mut BTreeMap<u32, Sweeps>,
     ) -> Result<()> {
         let messages = self.data.storage.messages()?;
@@ -353,8 +420,8 @@ impl<'p> TrimPass<'p> {
             if limit == 0 {
                 continue;
             }
-            let swept =
-                sweeps.entry(shard).or_default().advance(messages, &call.scope, limit, call.not_after);
+            let of_shard = sweeps.entry(shard).or_default();
+            let swept = of_shard.advance(messages, &call.scope, limit, call.not_after, &self.protection);
             let swept = swept.await.map_err(failed("delete acknowledged messages", self.prefix))?;
             self.count(shard, swept.count);
             self.current.record(shard, swept.more);

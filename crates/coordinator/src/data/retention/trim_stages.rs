@@ -4,7 +4,7 @@
 //! time, a key's older messages could outlive its newer ones. A pass therefore finishes all shards up
 //! to a resize before it trims any beyond it. Between two resizes no key moves, so shards may differ.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use rsc_actors::error::Result;
 use rsc_actors::storage::Storage;
@@ -14,14 +14,23 @@ use crate::data::stream::Stream;
 use crate::stream::samples::unix_millis;
 
 /// The part of a pass that trims the messages from before a time.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Stage {
     /// In milliseconds. `None` leaves the limit to the window.
-    pub(super) before_ms: Option<u64>,
+    before_ms: Option<u64>,
+    /// Later times for the shards that got messages of the old layout after a resize had begun.
+    later_before_ms: BTreeMap<u32, u64>,
     /// Whether it ends a resize, and so must remove all that it can, whatever the pass is to free.
     pub(super) ends_resize: bool,
     /// The epoch of that resize, if the stage covers all messages of the layouts before it.
     pub(super) covered_epoch: Option<u64>,
+}
+
+impl Stage {
+    /// Returns the time in milliseconds from which the stage leaves a shard's messages alone, if any.
+    pub(super) fn before_ms(&self, shard: u32) -> Option<u64> {
+        self.later_before_ms.get(&shard).copied().or(self.before_ms)
+    }
 }
 
 /// Returns the stages of a pass over `shards`, oldest first. There is at least one.
@@ -51,10 +60,18 @@ pub(super) async fn plan(
         for epoch in epochs {
             // An epoch is the time at which its resize began. Producers use both layouts from then
             // until the last shard is fenced.
-            let last_ids = fences.values().filter_map(|fence| fence.boundaries.get(&epoch));
-            let end_ms = last_ids.map(|id| id.milliseconds.saturating_add(1)).fold(epoch, u64::max);
+            let mut end_ms = epoch;
+            let mut old_layout = before(epoch);
+            for (shard, fence) in &fences {
+                let Some(last_id) = fence.boundaries.get(&epoch) else { continue };
+                let shard_end_ms = last_id.milliseconds.saturating_add(1);
+                if shard_end_ms > epoch {
+                    end_ms = end_ms.max(shard_end_ms);
+                    old_layout.later_before_ms.insert(*shard, shard_end_ms.min(limit_ms));
+                }
+            }
             let covered_epoch = (end_ms <= limit_ms).then_some(epoch);
-            stages.push_back(before(epoch));
+            stages.push_back(old_layout);
             stages.push_back(Stage { ends_resize: true, covered_epoch, ..before(end_ms) });
         }
     }

@@ -49,9 +49,26 @@ local skips_known_large = false
 local known_large = {}
 -- The size of each large message that this call has read, or false if it turned out to be gone.
 local found_large = {}
+-- The `key_digest` of each known large message, by ID.
+local large_keys = {}
 local LARGE_BYTES = 1048576
 -- A known large message counts for this much, so that a count passes only a few of them.
 local KNOWN_LARGE_BYTES = MAX_COUNT_BYTES / 4
+
+-- Returns the SHA-1 of a message's `rsc-key`, or false if it has none. If the field is repeated, its
+-- last value counts, as it does for consumers.
+local function key_digest(message)
+  if message.is_known_large then
+    return large_keys[message[1]]
+  end
+  local fields = message[2]
+  for i = #fields - 1, 1, -2 do
+    if fields[i] == 'rsc-key' then
+      return redis.sha1hex(fields[i + 1])
+    end
+  end
+  return false
+end
 
 -- Records a message in the large-message cache if it is large. Returns its size in bytes.
 local function record_if_large(message)
@@ -67,6 +84,7 @@ local function record_if_large(message)
     found_large[message[1]] = bytes
     if skips_known_large then
       known_large[message[1]] = 'present'
+      large_keys[message[1]] = key_digest(message)
     end
   end
   return bytes

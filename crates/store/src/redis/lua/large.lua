@@ -4,7 +4,8 @@
 -- The script's last argument is the cache from the previous call, or ''. The script ends with
 -- `return with_cache(reply)`. The cache is "peak margin ENTRY...". It is dropped when
 -- the shard's size falls by more than the margin below its peak, which suggests a removal. Each entry
--- is "ID:length:digest", with the shard's length and digest from when the message was last read.
+-- is "ID:length:digest:key", with the shard's length and digest from when the message was last read,
+-- and the message's `key_digest` if it has a key.
 
 local MAX_KNOWN_LARGE = 32
 -- MEMORY USAGE adds up this many nodes of the stream, and extrapolates the rest.
@@ -62,10 +63,11 @@ end
 skips_known_large = true
 local cached_entries = {}
 if cache.peak and redis.call('TYPE', KEYS[1]).ok == 'stream' and shard_size() >= cache.peak - cache.margin then
-  for text, id, length, digest in string.gmatch(cache.entries, '(([%d-]+):(%d+):(%x+))') do
+  for text, id, length, digest, message_key in string.gmatch(cache.entries, '(([%d-]+):(%d+):(%x+):(%x*))') do
     cached_entries[#cached_entries + 1] = { id = id, text = text }
     local state = state_since(tonumber(length), digest)
     known_large[id] = known_large[id] or state
+    large_keys[id] = message_key ~= '' and message_key
   end
 else
   cache = { peak = 0, margin = math.huge }
@@ -86,7 +88,7 @@ local function with_cache(reply)
   end
   for id, bytes in pairs(found_large) do
     if bytes then
-      entries[#entries + 1] = string.format('%s:%.0f:%s', id, length, shard_digest())
+      entries[#entries + 1] = string.format('%s:%.0f:%s:%s', id, length, shard_digest(), large_keys[id] or '')
       margin = math.min(margin, shard_memory() and math.floor(bytes / 2) or 0)
     end
   end

@@ -2,24 +2,12 @@
 -- read. It writes nothing. Follows retention.lua.
 -- Argument: the ID after which to start
 -- Returns { 1 if more may follow, messages }. Each message is { ID, the number of groups in which it
--- is pending, its key or nil }.
+-- is pending, its `key_digest` or nil }.
 
 local MAX_MESSAGES = 500
 local MAX_BYTES = 1048576
 -- Each message is looked up in the pending list of every group that has one.
 local MAX_LOOKUPS = 2000
--- A longer key is replaced by its hash.
-local MAX_KEY_BYTES = 64
-
--- If a field is repeated, its last value counts, as it does for consumers.
-local function partition_key(fields)
-  for i = #fields - 1, 1, -2 do
-    if fields[i] == 'rsc-key' then
-      return #fields[i + 1] > MAX_KEY_BYTES and redis.sha1hex(fields[i + 1]) or fields[i + 1]
-    end
-  end
-  return false
-end
 
 local stop = delivered_end()
 local start = stop and after(argument)
@@ -54,6 +42,6 @@ end
 local pending_in = find_pending(ids)
 local rows = {}
 for i, message in ipairs(messages) do
-  rows[i] = { message[1], pending_in[message[1]] or 0, partition_key(message[2]) }
+  rows[i] = { message[1], pending_in[message[1]] or 0, key_digest(message) }
 end
 return with_cache({ start and 1 or 0, rows })

@@ -3,9 +3,10 @@
 --
 -- It decides from cursors and pending IDs, and reads only the messages that it trims and those that
 -- hold it back. Follows retention.lua, and only counts if there is no deadline.
--- Argument: the most messages to trim
+-- Argument: the most messages to trim, which may be 0
 -- Returns { count, 1 if more may be trimmable, 1 if a group needs a message that is old enough, the
--- groups' pending entries, { group, reason, oldest ID, ms beyond the window } or nil }.
+-- groups' pending entries, { group, reason, oldest ID, ms beyond the window } or nil, the group with
+-- the most pending entries or nil }.
 
 -- The number of messages that one call trims or counts.
 local MAX_MESSAGES = 10000
@@ -18,7 +19,7 @@ if is_stream and not not_after then
   redis.call('XTRIM', key, 'MAXLEN', MAX_LENGTH)
 end
 if is_late or not is_stream or window_start_ms <= 0 then
-  return with_cache({ 0, is_late and 1 or 0, 0, total_pending, false })
+  return with_cache({ 0, is_late and 1 or 0, 0, total_pending, false, false })
 end
 
 -- Returns a string that sorts like the start of a range, which is exclusive after a `(`.
@@ -79,12 +80,23 @@ local is_blocked = oldest and position(oldest) < position(limit_id)
 -- The lowest ID that must stay.
 local keep = is_blocked and oldest or limit_id
 
+local most_pending = { name = false, pending = 0 }
+for _, group in ipairs(groups) do
+  if group.pending > most_pending.pending then
+    most_pending = group
+  end
+end
+
 local function reply(count, more)
-  return with_cache({ count, more, is_blocked and 1 or 0, total_pending, holder or false })
+  return with_cache({ count, more, is_blocked and 1 or 0, total_pending, holder or false, most_pending.name })
 end
 
 if keep == '0-0' then
   return reply(0, 0)
+end
+local allowed = tonumber(argument)
+if allowed == 0 then
+  return reply(0, 1)
 end
 
 -- A cached message may be gone. Counting it would make the trim by length remove one that must stay.
@@ -95,7 +107,6 @@ end
 
 -- `~` removes only whole nodes. The rest is counted and trimmed by length, because an exact MINID
 -- has no LIMIT, and on Redis 6.2 removes newer messages too if a node spans more than 24 days.
-local allowed = tonumber(argument)
 local trimmed = redis.call('XTRIM', key, 'MINID', '~', keep, 'LIMIT', math.min(allowed, MAX_MESSAGES))
 local rest, more = 0, 1
 if trimmed < allowed then
