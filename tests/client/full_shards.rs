@@ -1,16 +1,19 @@
 //! One stream's backlog does not fill Redis (protocol: "Full shards").
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use rsc_client::consumer::{self, ConsumerBuilder};
 use rsc_client::producer::{Message, Producer, PublishError};
 use rsc_client::{ConnectionSettings, RedisMode};
 use rsc_protocol::hash::shard_of;
-use rsc_protocol::keys::fence_key;
+use rsc_protocol::key_requests::KeyRequest;
+use rsc_protocol::keys::{fence_key, mailbox_key};
 use rsc_testkit::{Cli, Daemon, RedisSentinel, RedisServer, Stream, Tool, wait_until};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
-use crate::support::{EventLog, consumer_builder};
+use crate::support::{EventLog, consumer_builder, ms, pending_entries};
 
 const SHARDS: u32 = 12;
 const MAXMEMORY: u64 = 24 << 20;
@@ -107,6 +110,115 @@ async fn backlog_is_refused_and_reported_until_it_has_shrunk() {
 
     let _consumer = fixture.consumer("orders").start(succeed).await.unwrap();
     wait_until("publishing resumes", async || publish(&orders).await.is_ok()).await;
+}
+
+/// A stream whose only shard is marked as full. The coordinator has another Redis, so the mark stays.
+struct MarkedShard {
+    redis: RedisServer,
+    _coordinator_redis: RedisServer,
+    daemon: Daemon,
+    id: String,
+}
+
+impl MarkedShard {
+    /// Publishes one message, which the groups `g` and `other_group` have yet to read.
+    async fn with_group(other_group: &str) -> Self {
+        let redis = RedisServer::start();
+        let coordinator_redis = RedisServer::start();
+        let daemon = Daemon::redis(&coordinator_redis).long_lease().start();
+        Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
+        for group in ["g", other_group] {
+            redis.exec(&["XGROUP", "CREATE", "orders:0", group, "0", "MKSTREAM"]);
+        }
+        let id = redis.query(&["XADD", "orders:0", "*", "rsc-key", "a", "data", "1"]);
+        redis.exec(&["HSET", &fence_key("orders", 0), "fullAt", "1"]);
+        MarkedShard { redis, _coordinator_redis: coordinator_redis, daemon, id }
+    }
+
+    /// Starts a consumer of `g` that gives up on every message at once. Also returns its count of calls.
+    async fn start_failing(&self) -> (consumer::Consumer, Arc<AtomicU64>) {
+        let calls = Arc::new(AtomicU64::new(0));
+        let counter = Arc::clone(&calls);
+        let handler = move |_: consumer::Message| {
+            counter.fetch_add(1, Ordering::Relaxed);
+            std::future::ready(Err::<(), _>("bad release"))
+        };
+        let builder = consumer_builder(&self.daemon, &self.redis, &EventLog::default(), "a");
+        let builder = builder.stream("orders").max_deliveries(1);
+        let builder = builder.retry_delay(ms(20)).max_retry_delay(ms(20));
+        (builder.start(handler).await.unwrap(), calls)
+    }
+
+    fn read_as(&self, group: &str) {
+        self.redis.exec(&["XREADGROUP", "GROUP", group, "c", "STREAMS", "orders:0", ">"]);
+    }
+
+    fn dead_letters(&self) -> u64 {
+        self.redis.query(&["XLEN", "orders:g:dlq"])
+    }
+
+    /// Waits for two more calls, between which a dead letter was due, and checks that there is none.
+    async fn assert_dead_letter_waits(&self, calls: &AtomicU64) {
+        let before = calls.load(Ordering::Relaxed);
+        let has_result = async || calls.load(Ordering::Relaxed) >= before + 2 || self.dead_letters() > 0;
+        wait_until("the message is retried or copied", has_result).await;
+        assert_eq!(self.dead_letters(), 0);
+    }
+
+    async fn wait_for_dead_letter(&self) {
+        wait_until("the dead letter is stored", async || self.dead_letters() == 1).await;
+    }
+}
+
+#[tokio::test]
+async fn dead_letter_waits_until_the_other_group_has_acknowledged_its_message() {
+    let shard = MarkedShard::with_group("audit").await;
+    let (_consumer, calls) = shard.start_failing().await;
+    shard.assert_dead_letter_waits(&calls).await;
+
+    shard.read_as("audit");
+    shard.assert_dead_letter_waits(&calls).await;
+
+    shard.redis.exec(&["XACK", "orders:0", "audit", &shard.id]);
+    shard.wait_for_dead_letter().await;
+}
+
+#[tokio::test]
+async fn dead_letter_waits_until_its_shard_has_room() {
+    let shard = MarkedShard::with_group("audit").await;
+    let (_consumer, calls) = shard.start_failing().await;
+    shard.assert_dead_letter_waits(&calls).await;
+
+    shard.redis.exec(&["HDEL", &fence_key("orders", 0), "fullAt"]);
+    shard.wait_for_dead_letter().await;
+}
+
+#[tokio::test]
+async fn one_of_two_groups_that_fail_the_same_messages_goes_first() {
+    let shard = MarkedShard::with_group("mail").await;
+    shard.read_as("mail");
+    // The groups are level, and `g` sorts first.
+    let (_consumer, calls) = shard.start_failing().await;
+    shard.wait_for_dead_letter().await;
+    let is_acknowledged = async || pending_entries(&shard.redis, 0).await.is_empty();
+    wait_until("the message is acknowledged", is_acknowledged).await;
+    shard.redis.exec(&["DEL", "orders:g:dlq"]);
+
+    // Now `mail` is further behind.
+    shard.redis.exec(&["XADD", "orders:0", "*", "rsc-key", "a", "data", "2"]);
+    shard.read_as("mail");
+    shard.assert_dead_letter_waits(&calls).await;
+}
+
+#[tokio::test]
+async fn skip_does_not_wait_for_another_group() {
+    let shard = MarkedShard::with_group("audit").await;
+    let (_consumer, calls) = shard.start_failing().await;
+    shard.assert_dead_letter_waits(&calls).await;
+
+    let request = KeyRequest::Skip { id: shard.id.parse().unwrap(), requester: "ops".to_owned() };
+    shard.redis.exec(&["HSET", &mailbox_key("orders", 0, "g"), "requests", &request.to_string()]);
+    shard.wait_for_dead_letter().await;
 }
 
 /// Each flood fills about 5% of `maxmemory` a second, for long enough to fill Redis twice.
@@ -218,6 +330,28 @@ mod long {
             let flood = assert_harmless(&fixture, publish_steadily(&orders, MESSAGES_PER_TICK, spread)).await;
             assert!(flood.refused > 0, "{max_deliveries}");
         }
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn backlog_that_becomes_dead_letters_while_a_second_group_is_behind() {
+        let fixture = Fixture::start();
+        let orders = fixture.create("orders").await;
+        for shard in 0..SHARDS {
+            fixture.redis.exec(&["XGROUP", "CREATE", &format!("orders:{shard}"), "audit", "0"]);
+        }
+        let flood = async {
+            let fail_once_full = async {
+                let is_marked =
+                    |shard| fixture.redis.query(&["HEXISTS", &fence_key("orders", shard), "fullAt"]);
+                wait_until("all shards are full", async || (0..SHARDS).all(is_marked)).await;
+                let consumer = fixture.consumer("orders").max_deliveries(1);
+                consumer.start(async |_| Err::<(), _>("bad release")).await.unwrap()
+            };
+            let publish = publish_steadily(&orders, MESSAGES_PER_TICK, spread);
+            let (flood, _consumer) = tokio::join!(publish, fail_once_full);
+            flood
+        };
+        assert!(assert_harmless(&fixture, flood).await.refused > 0);
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -54,6 +54,13 @@ impl RequestError {
         matches!(self.code(), Some("NOGROUP" | "WRONGTYPE"))
     }
 
+    /// Returns whether a dead letter has to wait, because its shard is full and another group needs the
+    /// message.
+    #[must_use]
+    pub fn is_shard_full(&self) -> bool {
+        self.code() == Some("SHARDFULL")
+    }
+
     pub(crate) fn is_out_of_memory(&self) -> bool {
         self.code() == Some("OOM")
     }

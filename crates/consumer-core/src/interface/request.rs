@@ -73,7 +73,10 @@ pub enum Request {
     /// Measures the memory of the server that has the dead letters. `UsedMemory`.
     ReadDeadLetterMemory,
     /// Adds all of `letters` or none. With `is_forced`, it does so although Redis is at `maxmemory`. `Done`.
-    AddDeadLetters { letters: Vec<DeadLetter>, is_forced: bool },
+    ///
+    /// With `may_wait`, it first runs `check_dead_letter.lua`, and can fail as
+    /// [`RequestError::is_shard_full`].
+    AddDeadLetters { letters: Vec<DeadLetter>, is_forced: bool, may_wait: bool },
     /// Runs `update_record.lua`. `RecordExisted`.
     UpdateRecord(RecordUpdate),
 }

@@ -103,7 +103,10 @@ impl DeadLetterWrite {
 
     fn add(&mut self, context: &mut Context<'_>, state: State) -> WriteProgress {
         let is_forced = matches!(state, State::AddingPastLimit);
-        context.send(self.task, Request::AddDeadLetters { letters: self.letters.clone(), is_forced });
+        // An operator's skip must work in a full shard. A forced write follows one that was allowed.
+        let may_wait = matches!(self.task, Task::Completion(_)) && !is_forced;
+        context
+            .send(self.task, Request::AddDeadLetters { letters: self.letters.clone(), is_forced, may_wait });
         self.state = state;
         WriteProgress::Waiting
     }

@@ -233,6 +233,12 @@ impl Commands {
         acks.chain(claims).map(words).collect()
     }
 
+    pub(super) fn check_dead_letter(&self, id: EntryId) -> Cmd {
+        let mut command = self.script(&scripts::CHECK_DEAD_LETTER, &[&self.fence]);
+        command.arg(id);
+        command
+    }
+
     pub(super) fn add_dead_letters(&self, letters: &[DeadLetter], is_forced: bool) -> Cmd {
         let key = dead_letter_key(&self.group);
         // Unlike a script, this takes any number of fields.

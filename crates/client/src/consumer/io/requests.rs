@@ -105,7 +105,7 @@ pub async fn execute(
                 connection.send(ConnectionRole::Bulk, &dead_letter_key(&commands.group), &info).await;
             parse_used_memory(&rsc_redis::text(only_reply(replies)?).map_err(CommandError::Unknown)?)
         }
-        Request::AddDeadLetters { letters, is_forced } => {
+        Request::AddDeadLetters { letters, is_forced, .. } => {
             // The longer timeout of this role outlasts a short stall, which would otherwise store a second copy.
             let key = dead_letter_key(&commands.group);
             let replies = connection

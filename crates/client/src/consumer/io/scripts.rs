@@ -24,6 +24,8 @@ pub(super) static READ_KEYS: Script = Script::new(|| join(&[include_str!("lua/re
 pub(super) static READ_KEY_LIST: Script =
     Script::new(|| join(&[KEY_LIST_LUA, include_str!("lua/read_key_list.lua")]));
 pub(super) static READ_REQUESTS: Script = Script::new(|| join(&[include_str!("lua/read_requests.lua")]));
+pub(super) static CHECK_DEAD_LETTER: Script =
+    Script::new(|| join(&[include_str!("lua/check_dead_letter.lua")]));
 pub(super) static ADD_DEAD_LETTERS: Script =
     Script::new(|| join(&[include_str!("lua/add_dead_letters.lua")]));
 pub(super) static REMOVE_CONSUMER: Script = Script::new(|| join(&[include_str!("lua/remove_consumer.lua")]));

@@ -7,7 +7,7 @@ use std::time::Duration;
 use ::redis::{Cmd, Value};
 use parking_lot::Mutex;
 use rsc_consumer_core::{
-    Answer, Entry, OwnerStep, Reply, Request, RequestErrorKind, SizeLimit, StoredAttempts,
+    Answer, DeadLetter, Entry, OwnerStep, Reply, Request, RequestErrorKind, SizeLimit, StoredAttempts,
 };
 use rsc_protocol::backoff::Backoff;
 use rsc_protocol::keys::dead_letter_key;
@@ -134,6 +134,7 @@ impl ShardIo {
                 Request::Read { .. } | Request::Claim(_) | Request::ReadKeys { .. } | Request::ReadEpoch,
             ) => activity.record_success(),
             (Ok(_), Request::AsOwner(_, OwnerStep::PollRecords(_))) => activity.record_success(),
+            (Err(failure), _) if failure.is_shard_full() => {}
             (Err(failure), _) if !failure.is_shard_missing() => activity.record_failure(),
             (Err(_), _) => {
                 // Waits for messages succeed even if Redis has lost every shard, so silence would not alert
@@ -187,6 +188,10 @@ impl ShardIo {
                 only_reply(connection.send(ConnectionRole::Bulk, &key, &[immediate_wait()]).await)
                     .map(|_| Reply::Done)
             }
+            (Request::AddDeadLetters { letters, may_wait: true, .. }, _) => {
+                self.check_dead_letters(request, letters).await?;
+                requests::execute(&connection, &context.commands(self.lease.index), request).await
+            }
             (&Request::Read { count, limit, known_up_to }, _) => {
                 let read = |count| Request::Read { count, limit, known_up_to };
                 self.load(&connection, &self.read_size, count, read).await
@@ -194,6 +199,25 @@ impl ShardIo {
             (Request::Claim(messages), _) => self.claim(&connection, messages).await,
             _ => requests::execute(&connection, &context.commands(self.lease.index), request).await,
         }
+    }
+
+    /// Fails if the shard is full, and another group still needs the message of one of `letters`.
+    ///
+    /// This is a round trip of its own, because on a cluster the dead letters are in another slot.
+    async fn check_dead_letters(
+        &self,
+        request: &Request,
+        letters: &[DeadLetter],
+    ) -> Result<(), CommandError> {
+        let context = &self.context;
+        let commands = context.commands(self.lease.index);
+        let checks: Vec<Cmd> =
+            letters.iter().map(|letter| commands.check_dead_letter(letter.entry.position)).collect();
+        let send_within = || self.lease.time_to_send(request).unwrap_or(context.options.core.command_timeout);
+        let replies = context
+            .send(ConnectionRole::Default, &commands.shard, &checks, &ReplicaPolicy::Never, &send_within)
+            .await;
+        replies.into_results().into_iter().try_for_each(|reply| reply.map(drop))
     }
 
     /// Claims the messages in as many parts as the server's window requires.

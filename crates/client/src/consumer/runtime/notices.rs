@@ -192,6 +192,9 @@ fn log_failed_request(context: &Context, index: u32, shard: &str, request: Faile
 
 /// Adds the key of the dead letters to the error, because Redis does not name it.
 fn describe_dead_letter_failure(context: &Context, failure: &RequestError) -> String {
+    if failure.is_shard_full() {
+        return "the shard is full, and another group still needs the message".to_owned();
+    }
     let key = dead_letter_key(&context.group);
     match failure.cause.downcast_ref().and_then(RedisClientError::server_error) {
         Some(error) if error.code == "WRONGTYPE" => {

@@ -128,6 +128,7 @@ impl Pair<'_> {
                 Request::AddDeadLetters {
                     letters: vec![letter; 1 + self.rng.below(3)],
                     is_forced: self.rng.chance(0.5),
+                    may_wait: false,
                 }
             }
             13..=15 => Request::UpdateRecord(self.random_update()),
