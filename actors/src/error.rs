@@ -177,7 +177,8 @@ impl CoordinatorError {
 
     /// Returns `METADATA_SYNC_IN_PROGRESS`.
     pub fn in_correction(group: &GroupKey) -> Self {
-        let message = format!("the metadata of group {group} is being corrected after Redis lost writes");
+        let message =
+            format!("the metadata of group {group} is being corrected after a restore or lost writes");
         Self::new(ErrorCode::MetadataSyncInProgress, message).with_hint("try again after one lease period")
     }
 

@@ -52,7 +52,12 @@ impl GroupCache {
     }
 
     pub(super) fn replace(&mut self, loaded: Loaded, has_changelog: bool) {
+        // A failover can bring back the ID of an earlier restore, but hardly with its correction.
+        let is_newly_restored = loaded.restore_id.is_some()
+            && loaded.group.metadata_correction.is_some()
+            && self.last_seen().is_some_and(|before| before.restore_id != loaded.restore_id);
         *self = Self::Valid(Box::new(CachedGroup {
+            is_newly_restored,
             version_before_load: self.last_seen().unwrap_or(&loaded).group.metadata_version,
             loaded,
             validator: Validator::default(),
@@ -81,6 +86,9 @@ pub(super) struct CachedGroup {
     scratch: Option<Group>,
     /// The metadata version that was cached before the last full load.
     version_before_load: MetadataVersion,
+    /// Whether the last full load found that `rsc restore` had replaced the metadata. The round trip that
+    /// loaded it resets this.
+    pub(super) is_newly_restored: bool,
     /// The stored hash may contain changelog fields.
     has_changelog: bool,
 }

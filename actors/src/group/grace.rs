@@ -27,7 +27,7 @@ pub(crate) enum GraceCause {
     ClockJumped,
     /// The stored metadata is older than a version this actor has seen.
     VersionRegressed(Loss),
-    /// The metadata key reappeared after being missing.
+    /// The metadata key reappeared after being missing, or a backup has replaced it.
     KeyRestored,
     /// A metadata correction started less than one lease ago.
     MetadataCorrection,

@@ -85,7 +85,7 @@ pub use codec::error::LoadError;
 pub use codec::load::{load, read_version};
 pub use codec::routing::{ROUTING_FIELDS, load_routing};
 pub use codec::snapshot::encode_snapshot;
-pub use codec::types::{Delta, Field, LEASE_FIELD_PREFIX, Loaded, RawFields};
+pub use codec::types::{Delta, Field, LEASE_FIELD_PREFIX, Loaded, RESTORE_ID_FIELD, RawFields};
 pub use codec::version::{StoreVersion, is_successor};
 pub use codec::write::{Write, WriteKind};
 pub use config::{PartialWrites, Settings, advertised_lease_ms};

@@ -253,7 +253,7 @@ async fn reports_invariant_violations() {
                     })
                     .await;
             },
-            async || fixture.expect("metadata.correction", "warning", "Redis lost writes").await,
+            async || fixture.expect("metadata.correction", "warning", "Members are resynchronising").await,
         )
         .await;
     // Shard counts differ although no resize is in progress.

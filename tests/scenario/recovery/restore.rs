@@ -8,7 +8,7 @@ use rsc_protocol::admin::GroupState;
 use rsc_protocol::keys::Keys;
 use rsc_protocol::{ErrorCode, GroupKey, Status};
 use rsc_testkit::{
-    ConsumerFactory, Daemon, DaemonBuilder, LoadBalancer, Member, RedisServer, Tool, group_path,
+    Cli, ConsumerFactory, Daemon, DaemonBuilder, LoadBalancer, Member, RedisServer, Tool, group_path,
     heartbeat_until_stable, settle, wait_until,
 };
 use serde_json::json;
@@ -90,6 +90,28 @@ async fn restored_deleted_group_grants_nothing_for_one_lease() {
     assert_eq!(readers[0].heartbeat().await.status, Status::UnknownMemberId);
     readers.push(newcomer);
     expect_recovery(&fixture.redis, &api, &group, &mut readers).await;
+}
+
+#[tokio::test]
+async fn restore_over_newer_metadata_is_not_reported_as_lost_writes() {
+    let fixture = Fixture::new();
+    let daemon = daemon(&fixture.redis).start();
+    let api = daemon.api();
+    let group = api.create_stream("orders", 4).await;
+    let mut members = vec![Member::new(&api, &group, "a")];
+    heartbeat_until_stable(&api, &group, &mut members).await;
+    fixture.backup().await;
+    members.push(Member::new(&api, &group, "b"));
+    heartbeat_until_stable(&api, &group, &mut members).await;
+
+    fixture.restore(true).await;
+
+    let doctor = Tool::on(&fixture.redis).run(&["doctor"]).await.stdout;
+    assert!(doctor.contains("resynchronising") && !doctor.contains("lost writes"), "{doctor}");
+    expect_recovery(&fixture.redis, &api, &group, &mut members).await;
+    let health = Cli::for_daemon(&daemon).run(&["health"]).await.stdout;
+    assert!(!health.contains("lost writes"), "{health}");
+    assert_eq!(api.metric("rsc_metadata_version_regression_total").await, 0.0);
 }
 
 /// Both restores have the same revisions, so only `writeId` can invalidate a coordinator's cache.

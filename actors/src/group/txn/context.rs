@@ -229,8 +229,12 @@ impl<'a> Txn<'a> {
             *lost_version =
                 (*lost_version).max(cache.valid_mut().map(|cached| cached.highest_version_seen()));
         }
+        let is_restored =
+            cache.valid_mut().is_some_and(|cached| std::mem::take(&mut cached.is_newly_restored));
         for cause in causes.into_iter().flatten() {
-            self.report_grace_period(cause);
+            // A backup is older than the metadata that it replaces, although Redis has lost nothing.
+            let is_explained = is_restored && matches!(cause, GraceCause::VersionRegressed(_));
+            self.report_grace_period(if is_explained { GraceCause::KeyRestored } else { cause });
         }
     }
 

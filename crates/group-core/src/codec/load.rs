@@ -13,7 +13,7 @@ use super::delta;
 use super::error::{LoadError, out_of_range, parse_field};
 use super::routing::current_routing;
 use super::snapshot::StoredGroup;
-use super::types::{LEASE_FIELD_PREFIX, Loaded, RawFields};
+use super::types::{LEASE_FIELD_PREFIX, Loaded, RESTORE_ID_FIELD, RawFields};
 use super::version::StoreVersion;
 use crate::config::{Settings, millis};
 use crate::model::group::Group;
@@ -112,7 +112,8 @@ pub fn load(group: &GroupKey, fields: &RawFields, settings: &Settings) -> Result
     merge_acknowledgements(&mut group);
     let has_current_routing = current_routing(fields, Some(snapshot.len() as u64)).is_some();
     let unrouted_snapshot_len = (!has_current_routing).then_some(snapshot.len());
-    Ok(Loaded { group, store_version, invalid_leases, delta, unrouted_snapshot_len, is_adopted })
+    let restore_id = fields.get(RESTORE_ID_FIELD).cloned();
+    Ok(Loaded { group, store_version, invalid_leases, delta, unrouted_snapshot_len, is_adopted, restore_id })
 }
 
 /// Accepts the current schema, and that of other implementations.

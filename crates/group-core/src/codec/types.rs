@@ -24,6 +24,9 @@ pub type RawFields = BTreeMap<String, Vec<u8>>;
 /// A hash field's name and value.
 pub type Field<'w> = (Cow<'w, str>, Cow<'w, str>);
 
+/// A hash field with a random ID for each restore from a backup. Coordinators never change it.
+pub const RESTORE_ID_FIELD: &str = "restoreId";
+
 /// A decoded group, with the storage details needed to write its next change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Loaded {
@@ -40,6 +43,8 @@ pub struct Loaded {
     pub unrouted_snapshot_len: Option<usize>,
     /// Whether the hash is still as another implementation wrote it.
     pub is_adopted: bool,
+    /// The field [`RESTORE_ID_FIELD`], if the group was ever restored from a backup.
+    pub restore_id: Option<Vec<u8>>,
 }
 
 impl Loaded {
@@ -53,6 +58,7 @@ impl Loaded {
             delta: None,
             unrouted_snapshot_len: None,
             is_adopted: false,
+            restore_id: None,
         }
     }
 }

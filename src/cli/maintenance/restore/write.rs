@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use rsc_group_core::{RawFields, lifecycle};
+use rsc_group_core::{RESTORE_ID_FIELD, RawFields, lifecycle};
 use rsc_protocol::{GroupKey, Timestamp, redis_quote};
 use rsc_store::{GroupIndex, LockResult, MetadataStore, MutexToken, StoreError};
 
@@ -14,9 +14,6 @@ const RESTORE: &str = include_str!("restore.lua");
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// Limits retries after a lost reply or a concurrent change.
 const MAX_ATTEMPTS: u32 = 5;
-/// A hash field with a random ID for each restore. Coordinators preserve unknown fields, so it
-/// shows that a restore was applied even after later writes.
-const RESTORE_ID: &str = "restoreId";
 const VERSION_FIELDS: [&str; 3] = ["revision", "liveRevision", "writeId"];
 
 /// The state that was read when the mutex was acquired.
@@ -83,8 +80,9 @@ pub(super) async fn restore_group(redis: &RedisContext, force: bool, backup: &Ba
             (Err(error), None) => return GroupResult::new(group, Outcome::Failed, error.to_string()),
         };
         if let Some(lost) = in_doubt.take() {
-            // The earlier write is fenced now, because its token no longer holds the mutex.
-            if locked.fields.get(RESTORE_ID).is_some_and(|stored| *stored == restore_id.as_bytes()) {
+            // The earlier write is fenced now, because its token no longer holds the mutex. Its ID
+            // shows that it was applied, even after later writes.
+            if locked.fields.get(RESTORE_ID_FIELD).is_some_and(|stored| *stored == restore_id.as_bytes()) {
                 unlock(redis, group, &token).await;
                 return finish_restored(
                     redis,
@@ -231,7 +229,7 @@ async fn lock_and_load(
 fn restored_fields(backup: &Backup<'_>, write: &rsc_group_core::Write, restore_id: &str) -> RawFields {
     let mut fields = backup.fields.clone();
     write.apply(&mut fields, &backup.loaded.store_version, &uuid::Uuid::new_v4().simple().to_string());
-    fields.insert(RESTORE_ID.to_owned(), restore_id.as_bytes().to_vec());
+    fields.insert(RESTORE_ID_FIELD.to_owned(), restore_id.as_bytes().to_vec());
     fields
 }
 

@@ -104,15 +104,16 @@ fn no_consumer_step(group: &Group) -> NextStep {
 pub fn correction(group: &Group) -> Option<Problem> {
     let correction = group.metadata_correction.as_ref()?;
     let detail = format!(
-        "Grants and admin changes are suspended until all members have resynchronised (stored version {}, \
-         reported version {}).",
+        "The metadata has gone back to an earlier version, as after a restore or a failover. Grants and \
+         admin changes are suspended until all members have resynchronised (stored version {}, reported \
+         version {}).",
         correction.target_metadata_version, correction.observed_metadata_version
     );
     Some(Problem::new(
         ProblemKind::Correction,
         Severity::Warning,
         ShardSet::new(),
-        "Redis lost writes",
+        "Members are resynchronising",
         detail,
     ))
 }
