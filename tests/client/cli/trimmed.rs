@@ -1,7 +1,7 @@
 //! The warning about messages that another program has trimmed before the consumer started.
 
 use rsc_protocol::lag::ENTRIES_READ_LUA;
-use rsc_testkit::wait_until;
+use rsc_testkit::{Tool, wait_until};
 
 use super::fixture::Fixture;
 
@@ -22,4 +22,10 @@ async fn warns_of_a_gap_that_its_read_erases_from_the_counters() {
     let log = fixture.stderr();
     let warning = log.lines().find(|line| line.contains("unread messages no longer exist"));
     assert_eq!(warning.map(|line| line.contains("count=18")), erases_gap.then_some(true), "{log}");
+
+    // Redis 6.2 has no counters.
+    let has_counters = !fixture.redis.info("server").unwrap()["redis_version"].starts_with("6.");
+    if has_counters && !erases_gap {
+        Tool::on(&fixture.redis).doctor().await.expect("shard.trimmed", "error", "18 unread messages");
+    }
 }

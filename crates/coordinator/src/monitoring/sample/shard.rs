@@ -36,6 +36,9 @@ pub(crate) struct ShardState {
     /// The last known [`GroupSample::skipped`] within `counter_scope`.
     skipped: Option<u64>,
     counter_scope: CounterScope,
+    /// Whether the group was new in its first sample, and no sample has measured `skipped` yet. All that the
+    /// first measurement finds has then been trimmed since.
+    awaits_first_skipped: bool,
     /// The last [`GroupSample::trimmed_pending`].
     trimmed_pending: u64,
     /// The newest message known to have been removed from the start of the stream.
@@ -124,6 +127,10 @@ impl ShardState {
             backlog.oldest_unacked_age_ms = millis(at - head.seen_at).unsigned_abs();
         }
         let skipped = known_skipped(previous, stream, group);
+        let has_no_earlier_loss = match previous {
+            Some(previous) => previous.has_zero_baseline(stream),
+            None => !is_reset && has_counted_new_group(stream, created_at),
+        };
         let from_counters = unread_from_counters(stream, group, skipped);
         if let Some(unread) = from_counters {
             backlog.unread = unread;
@@ -143,13 +150,14 @@ impl ShardState {
             last_generated_id: stream.last_generated_id,
             max_deleted_id: stream.max_deleted_id,
             head: head.map(Box::new),
-            trimmed,
             trimmed_pending: group.trimmed_pending,
             cursor: group.cursor,
             passed: group.passed,
             skipped,
             counter_scope: stream.counter_scope,
+            awaits_first_skipped: has_no_earlier_loss && skipped.is_none() && trimmed.is_none(),
             removed_id,
+            trimmed,
         }
     }
 
@@ -166,12 +174,18 @@ impl ShardState {
         self.skipped.filter(|_| stream.counter_scope.continues(self.counter_scope))
     }
 
+    /// Returns whether all of `skipped` in the sample `stream` is a loss that has yet to be reported.
+    fn has_zero_baseline(&self, stream: &StreamSample) -> bool {
+        self.awaits_first_skipped && stream.counter_scope.continues(self.counter_scope)
+    }
+
     /// Returns the unread messages that were removed before a later sample, if counters prove it.
     fn removed_since(&self, stream: &StreamSample, group: &GroupSample) -> Option<u64> {
         let passed = self.passed.zip(group.passed).map(|(before, now)| now.saturating_sub(before));
         let removed = match passed {
             // Nothing was delivered, so `entries-read` is not needed.
             Some(passed) if group.cursor == self.cursor => passed,
+            _ if self.has_zero_baseline(stream) => group.skipped?,
             _ => group.skipped?.saturating_sub(self.comparable_skipped(stream)?),
         };
         let is_possible = removed <= ever_removed(stream) && passed.is_none_or(|passed| removed <= passed);
@@ -315,11 +329,19 @@ fn removed_id(stream: &StreamSample, group: &GroupSample) -> EntryId {
     }
 }
 
-/// Returns whether the shard's server has run since `time` without a restart or a failover.
-fn has_counted_since(stream: &StreamSample, time: Timestamp) -> bool {
-    let elapsed_ms = stream.now.since(time).unsigned_abs();
-    // The uptime is a difference of whole seconds, so it can be one too high.
-    stream.counted_seconds.is_some_and(|seconds| seconds.saturating_sub(1).saturating_mul(1000) >= elapsed_ms)
+/// Returns whether a group is new, and the shard's server has counted all of its deliveries, because there
+/// has been no restart or failover since its creation.
+fn has_counted_new_group(stream: &StreamSample, created_at: Timestamp) -> bool {
+    let created_ms = unix_millis(created_at);
+    let now_ms = unix_millis(stream.now);
+    // An adopted Redis consumer group is older than its metadata, and so are the first messages of its shard.
+    let has_only_new_messages =
+        stream.first_id.is_some_and(|id| (created_ms..=now_ms).contains(&id.milliseconds));
+    // The uptime is a difference of whole seconds. A server that started in the same second as the group is
+    // taken to be the older one, because a script often creates a group at once.
+    let elapsed_seconds = (now_ms / 1_000).saturating_sub(created_ms / 1_000);
+    let is_server_older = stream.counted_seconds.is_some_and(|seconds| seconds >= elapsed_seconds);
+    stream.now.since(created_at) < NEW_GROUP_MS && has_only_new_messages && is_server_older
 }
 
 /// Returns a lower bound of the undelivered messages that were trimmed since `previous`.
@@ -361,12 +383,9 @@ fn count_trimmed(
             false => is_new && !may_have_deletions,
         };
         // Deliveries that the server has lost count of look like a loss.
-        // An adopted Redis consumer group is older than its metadata, and so are the first messages of its
-        // shard.
-        let has_only_new_messages = is_new && stream.first_id.is_some_and(is_in_lifetime);
         let has_every_delivery = !has_read
             || stream.counter_scope == CounterScope::Persistent
-            || (has_only_new_messages && has_counted_since(stream, created_at));
+            || has_counted_new_group(stream, created_at);
         let is_reliable = has_counters && has_every_delivery;
         return match group.skipped {
             Some(skipped) if is_relevant && is_reliable && skipped <= ever_removed(stream) => skipped,

@@ -303,30 +303,51 @@ fn new_group_has_not_lost_what_retention_trimmed_behind_another() {
     assert!(is_trimmed(at(0, &[])), "retention trims nothing that no group has read");
 }
 
+/// Samples a shard of Redis 7.0 in the second 9, for a group that was created in the second 0. Of its 1,000
+/// messages, 800 were trimmed.
+fn sample_new_group(previous: Option<&ShardState>, group: GroupSample, uptime: Option<u64>) -> ShardState {
+    let sample = ShardSample::Stream(StreamSample {
+        now: Timestamp::from_millis(9_000),
+        length: 200,
+        memory_bytes: None,
+        has_large_messages: false,
+        first_id: Some(id(801)),
+        last_generated_id: Some(id(1_000)),
+        entries_added: Some(1_000),
+        max_deleted_id: Some(EntryId::MIN),
+        counter_scope: CounterScope::Replication(1),
+        counted_seconds: uptime,
+        groups: [("g".to_owned(), group)].into(),
+        cost: 1,
+    });
+    ShardState::next(previous, &sample, "g", Timestamp::from_millis(500), Instant::now())
+}
+
 #[test]
 fn first_sample_trusts_the_counters_of_a_server_that_is_older_than_the_group() {
-    let lost = |counted_seconds: Option<u64>| {
+    let lost = |uptime| {
         let group = GroupSample { skipped: Some(800), ..at(1_000, &[]) };
-        let sample = ShardSample::Stream(StreamSample {
-            now: Timestamp::from_millis(9_000),
-            length: 200,
-            memory_bytes: None,
-            has_large_messages: false,
-            first_id: Some(id(801)),
-            last_generated_id: Some(id(1_000)),
-            entries_added: Some(1_000),
-            max_deleted_id: Some(EntryId::MIN),
-            counter_scope: CounterScope::Replication(1),
-            counted_seconds,
-            groups: [("g".to_owned(), group)].into(),
-            cost: 1,
-        });
-        let state = ShardState::next(None, &sample, "g", Timestamp::from_millis(500), Instant::now());
-        state.trimmed.map(|trimmed| trimmed.unread)
+        sample_new_group(None, group, uptime).trimmed.map(|trimmed| trimmed.unread)
     };
     assert_eq!(lost(Some(60)), Some(800));
-    assert_eq!(lost(Some(5)), None, "it has restarted");
+    assert_eq!(lost(Some(9)), Some(800), "the group was created in the server's first second");
+    assert_eq!(lost(Some(8)), None, "it has restarted");
     assert_eq!(lost(None), None, "it has been a replica");
+}
+
+#[test]
+fn loss_of_a_new_group_is_reported_once_its_backlog_can_be_counted() {
+    let lost = |uptime| {
+        let uncounted = GroupSample { unread_is_at_least: true, passed: None, skipped: None, ..at(900, &[]) };
+        let counted = GroupSample { skipped: Some(800), ..at(1_000, &[]) };
+        let mut state = None;
+        for group in [uncounted, uncounted, counted, counted] {
+            state = Some(sample_new_group(state.as_ref(), group, uptime));
+        }
+        state?.trimmed.map(|trimmed| trimmed.unread)
+    };
+    assert_eq!(lost(Some(60)), Some(800));
+    assert_eq!(lost(Some(5)), None, "the server has restarted");
 }
 
 #[test]
