@@ -157,11 +157,16 @@ impl MarkedShard {
         self.redis.query(&["XLEN", "orders:g:dlq"])
     }
 
-    /// Waits for two more calls, between which a dead letter was due, and checks that there is none.
-    async fn assert_dead_letter_waits(&self, calls: &AtomicU64) {
-        let before = calls.load(Ordering::Relaxed);
-        let has_result = async || calls.load(Ordering::Relaxed) >= before + 2 || self.dead_letters() > 0;
-        wait_until("the message is retried or copied", has_result).await;
+    /// Waits until a dead letter has been postponed twice more, and checks that there is none.
+    async fn assert_dead_letter_waits(&self) {
+        let postponements = || {
+            let errors = self.redis.info("errorstats").unwrap();
+            let count = errors.get("errorstat_SHARDFULL").and_then(|count| count.strip_prefix("count="));
+            count.map_or(0, |count| count.parse::<u64>().unwrap())
+        };
+        let before = postponements();
+        let has_result = async || postponements() >= before + 2 || self.dead_letters() > 0;
+        wait_until("the dead letter is postponed or stored", has_result).await;
         assert_eq!(self.dead_letters(), 0);
     }
 
@@ -174,20 +179,21 @@ impl MarkedShard {
 async fn dead_letter_waits_until_the_other_group_has_acknowledged_its_message() {
     let shard = MarkedShard::with_group("audit").await;
     let (_consumer, calls) = shard.start_failing().await;
-    shard.assert_dead_letter_waits(&calls).await;
+    shard.assert_dead_letter_waits().await;
 
     shard.read_as("audit");
-    shard.assert_dead_letter_waits(&calls).await;
+    shard.assert_dead_letter_waits().await;
 
     shard.redis.exec(&["XACK", "orders:0", "audit", &shard.id]);
     shard.wait_for_dead_letter().await;
+    assert_eq!(calls.load(Ordering::Relaxed), 1);
 }
 
 #[tokio::test]
 async fn dead_letter_waits_until_its_shard_has_room() {
     let shard = MarkedShard::with_group("audit").await;
-    let (_consumer, calls) = shard.start_failing().await;
-    shard.assert_dead_letter_waits(&calls).await;
+    let (_consumer, _) = shard.start_failing().await;
+    shard.assert_dead_letter_waits().await;
 
     shard.redis.exec(&["HDEL", &fence_key("orders", 0), "fullAt"]);
     shard.wait_for_dead_letter().await;
@@ -198,7 +204,7 @@ async fn one_of_two_groups_that_fail_the_same_messages_goes_first() {
     let shard = MarkedShard::with_group("mail").await;
     shard.read_as("mail");
     // The groups are level, and `g` sorts first.
-    let (_consumer, calls) = shard.start_failing().await;
+    let (_consumer, _) = shard.start_failing().await;
     shard.wait_for_dead_letter().await;
     let is_acknowledged = async || pending_entries(&shard.redis, 0).await.is_empty();
     wait_until("the message is acknowledged", is_acknowledged).await;
@@ -207,14 +213,14 @@ async fn one_of_two_groups_that_fail_the_same_messages_goes_first() {
     // Now `mail` is further behind.
     shard.redis.exec(&["XADD", "orders:0", "*", "rsc-key", "a", "data", "2"]);
     shard.read_as("mail");
-    shard.assert_dead_letter_waits(&calls).await;
+    shard.assert_dead_letter_waits().await;
 }
 
 #[tokio::test]
 async fn skip_does_not_wait_for_another_group() {
     let shard = MarkedShard::with_group("audit").await;
-    let (_consumer, calls) = shard.start_failing().await;
-    shard.assert_dead_letter_waits(&calls).await;
+    let (_consumer, _) = shard.start_failing().await;
+    shard.assert_dead_letter_waits().await;
 
     let request = KeyRequest::Skip { id: shard.id.parse().unwrap(), requester: "ops".to_owned() };
     shard.redis.exec(&["HSET", &mailbox_key("orders", 0, "g"), "requests", &request.to_string()]);

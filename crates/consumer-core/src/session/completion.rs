@@ -100,11 +100,15 @@ impl Completion {
             }
             WriteProgress::Failed(failure) => {
                 let entry = Arc::clone(&attempt.taken.slot.entry);
-                let is_refused = failure.code().is_some();
+                let result = match failure.code() {
+                    Some(_) if failure.is_shard_full() => DeadLetterResult::Postponed,
+                    Some(_) => DeadLetterResult::Refused,
+                    None => DeadLetterResult::Unanswered,
+                };
                 if context.may_process(entry.position) {
                     context.report_failure(Work::DeadLetter(entry), failure, false);
                 }
-                if is_refused { DeadLetterResult::Refused } else { DeadLetterResult::Unanswered }
+                result
             }
         };
         let disposition = attempt.end_dead_letter(result, &context.rules());

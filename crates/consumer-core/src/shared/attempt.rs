@@ -67,6 +67,8 @@ pub(crate) enum DeadLetterResult {
     Stored,
     /// Redis has refused it, for example because it is full.
     Refused,
+    /// Its shard is full, and another group still needs the message.
+    Postponed,
     Unanswered,
 }
 
@@ -400,6 +402,8 @@ impl Attempt {
             DeadLetterResult::Stored => Disposition::Ack,
             // The dead letter may exist, so a success of the handler would have a redrive repeat it.
             DeadLetterResult::Unanswered => Disposition::Retry(RESEND_DELAY),
+            // The consumer has given up, so the handler does not get the message again.
+            DeadLetterResult::Postponed => Disposition::Retry(RESEND_DELAY),
             DeadLetterResult::Refused if rules.policy.gives_up_after_crash(&self.taken.slot.attempts) => {
                 Disposition::Retry(rules.policy.max_delay)
             }
