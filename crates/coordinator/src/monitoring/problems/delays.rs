@@ -52,8 +52,11 @@ pub(super) fn find(sample: &Sample, previous: Option<&Sample>, timeout: Duration
         is_recovering || previous.is_some_and(|previous| is_catching_up(sample, previous, timeout));
     let mostly_fails = sample.mostly_fails();
     let has_failures = |shard: u32| {
-        let has_failing_keys = sample.activity.get(&shard).is_some_and(|activity| activity.failing.is_some());
-        has_failing_keys || sample.has_new_dead_letters()
+        let activity = sample.activity.get(&shard);
+        // So few long jobs end between two samples that one failing key would outnumber them.
+        let has_long_job = activity.is_some_and(|activity| activity.job.is_some());
+        let has_failing_keys = activity.is_some_and(|activity| activity.failing.is_some());
+        !has_long_job && (has_failing_keys || sample.has_new_dead_letters())
     };
 
     let mut late_handoffs = BTreeSet::new();
