@@ -58,7 +58,7 @@ async fn check(state: &AppState, streams: &Streams) -> (Health, InstanceState) {
         tokio::time::timeout(GROUPS_TIMEOUT, coordinator.queries().health(&allows)),
         check_ready(state),
         tokio::time::timeout(READY_TIMEOUT, coordinator.health().replica_shortfalls()),
-        tokio::time::timeout(READY_TIMEOUT, coordinator.health().isolation_problem())
+        tokio::time::timeout(READY_TIMEOUT, coordinator.groups().isolation_problem())
     );
     let replica_shortfalls = replica_shortfalls.unwrap_or_default();
     let groups = match groups {

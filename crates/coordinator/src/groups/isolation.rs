@@ -5,32 +5,18 @@
 
 use rsc_actors::error::{CoordinatorError, Result};
 use rsc_actors::storage::Storage;
-use rsc_protocol::problems::{Action, Problem, ProblemKind, Severity, capitalized, sentence};
-use rsc_protocol::{ErrorCode, GroupKey, ShardSet};
+use rsc_protocol::problems::Problem;
+use rsc_protocol::{ErrorCode, GroupKey};
 use rsc_store::{StoreError, report_progress};
 
 use super::default_retention::existing_shards;
-
-const RISK: &str = "another deployment uses database 0 of this Redis, which every Redis user can reach, so the \
-                    passwords of this deployment open that one's streams";
-const CURE: &str = "first delete this deployment's Redis users with ACL DELUSER and CONFIG REWRITE. Then give \
-                    it a server of its own, or move the other deployment out of database 0";
-
-/// Describes the risk, if the claim that the deployment `id` can read in database 0 is not its own.
-#[must_use]
-pub fn isolation_problem(id: Option<&str>, claim_in_database_0: Option<&str>) -> Option<Problem> {
-    claim_in_database_0.filter(|owner| Some(*owner) != id)?;
-    let title = "Redis users can reach another deployment";
-    let problem =
-        Problem::new(ProblemKind::RedisIsolation, Severity::Warning, ShardSet::new(), title, sentence(RISK));
-    Some(problem.with_next_step(capitalized(CURE), Action::ShowHealth))
-}
+use crate::monitoring::problems::isolation::{CURE, RISK, isolation_problem};
 
 /// Reads the claim of database 0 with this instance's login, and describes the risk if there is one.
 ///
 /// # Errors
 /// Fails if Redis is unavailable.
-pub(crate) async fn find_problem(storage: &Storage) -> std::result::Result<Option<Problem>, StoreError> {
+pub(super) async fn find_problem(storage: &Storage) -> std::result::Result<Option<Problem>, StoreError> {
     let Some(messages) = storage.store.message_store() else { return Ok(None) };
     let own_claim = storage.settings.deployment.as_ref().and_then(|identity| identity.claim.as_ref());
     let other_claim = messages.claim_in_database_0().await?;

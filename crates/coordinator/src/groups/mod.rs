@@ -6,7 +6,7 @@ mod default_retention;
 pub(crate) mod durability;
 mod former_count;
 mod give_up_order;
-pub(crate) mod isolation;
+mod isolation;
 mod reserve;
 mod seek_plan;
 
@@ -24,6 +24,7 @@ use rsc_protocol::admin::{
 use rsc_protocol::controls::{Controls, ControlsResponse, Position};
 use rsc_protocol::ordering::{GiveUpOrderRequest, GiveUpOrderResponse};
 use rsc_protocol::plan::Confirmation;
+use rsc_protocol::problems::Problem;
 use rsc_protocol::requested_time::RequestedPosition;
 use rsc_protocol::{GroupKey, ShardRef};
 use rsc_store::Progress;
@@ -59,6 +60,13 @@ pub struct GroupAdmin {
 }
 
 impl GroupAdmin {
+    /// Returns a warning if this instance's Redis login can reach another deployment in database 0.
+    ///
+    /// Returns `None` while Redis is unavailable, which [`Health::ready`] reports.
+    pub async fn isolation_problem(&self) -> Option<Problem> {
+        isolation::find_problem(&self.storage).await.ok().flatten()
+    }
+
     /// Creates a stream and its initial groups.
     ///
     /// # Errors

@@ -15,7 +15,6 @@ use rsc_actors::storage::catalog::Catalog;
 use rsc_actors::storage::trackers::write_errors::Scope;
 use rsc_protocol::GroupKey;
 use rsc_protocol::instance::{ReplicaShortfall, StoreType};
-use rsc_protocol::problems::Problem;
 use rsc_protocol::replicas::ReplicaWarning;
 use rsc_store::StoreError;
 use tokio::sync::Mutex;
@@ -23,7 +22,6 @@ use tokio::time::Instant;
 
 use self::access::{AccessChecker, AccessProblem};
 use self::replicas::ReplicaChecker;
-use crate::groups::isolation;
 
 const PING_CACHE_TTL: Duration = Duration::from_millis(500);
 
@@ -145,13 +143,6 @@ impl Health {
     #[must_use]
     pub fn replica_warnings(&self) -> Vec<ReplicaWarning> {
         self.storage.store.message_store().map(|messages| messages.replica_warnings()).unwrap_or_default()
-    }
-
-    /// Returns a warning if this instance's Redis login can reach another deployment in database 0.
-    ///
-    /// Returns `None` while Redis is unavailable, which [`Self::ready`] reports.
-    pub async fn isolation_problem(&self) -> Option<Problem> {
-        isolation::find_problem(&self.storage).await.ok().flatten()
     }
 
     async fn cached_ping(&self) -> Result<(), StoreError> {

@@ -10,11 +10,11 @@ use rsc_protocol::problems::{Problem, ProblemKind};
 use rsc_store::{MessageStore, ShardSample, StoreError};
 use tokio::time::Instant;
 
-pub use crate::groups::isolation::isolation_problem;
 pub use crate::memory::problems::{
     ENABLE_APPEND_ONLY_FILE, eviction_problem, marked_shards_problem, memory_problem, persistence_problem,
 };
 use crate::monitoring::problems::add_to_sample;
+pub use crate::monitoring::problems::isolation::isolation_problem;
 pub use crate::monitoring::problems::{correction, unavailable};
 use crate::monitoring::sample::ordering::Wait;
 use crate::monitoring::sample::{Readings, Sample, SampledGroup};

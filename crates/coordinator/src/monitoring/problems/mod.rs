@@ -7,6 +7,7 @@
 mod delays;
 mod failing;
 mod handlers;
+pub(crate) mod isolation;
 mod metadata;
 mod ownership;
 mod sampled;
