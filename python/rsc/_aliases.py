@@ -1,12 +1,16 @@
 """Finds the values that pydantic ignores, because it stores a field under a name it does not read.
 
-The field then gets its default without an error. The usual cause is a `serialization_alias`.
+The field then gets its default without an error, or a union chooses another class. The usual cause
+is a `serialization_alias`.
 """
 
+import contextlib
 import json
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from typing import Any
+
+type _Path = tuple[object, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -15,19 +19,27 @@ class _Field:
     # The keys under which a publish can store the field, and those that validation reads.
     stored_keys: list[str]
     read_keys: list[str]
+    is_required: bool
 
 
 class AliasCheck:
-    """Knows the fields of the models and dataclasses in one of pydantic's core schemas."""
+    """Knows the fields of the classes in one of pydantic's core schemas."""
 
     def __init__(self, schema: object) -> None:
-        self._fields = {node["cls"]: list(_fields_of(node)) for node in _class_schemas(schema)}
+        nodes = list(_nodes(schema))
+        classes = [node for node in nodes if node["type"] in ("model", "dataclass", "typed-dict")]
+        self._fields = {node["cls"]: list(_fields_of(node)) for node in classes}
         self._is_needed = any(
             key not in field.read_keys
             for fields in self._fields.values()
             for field in fields
             for key in field.stored_keys
         )
+        # The classes that a parsed value does not show: a `TypedDict` becomes a `dict`, and a union
+        # passes over a class that misses a field.
+        has_union = any(node["type"] == "union" for node in nodes)
+        hidden = (node for node in classes if has_union or node["type"] == "typed-dict")
+        self._hidden = [self._fields[node["cls"]] for node in hidden]
 
     def first_ignored(self, parsed: object, document: bytes) -> str | None:
         """Returns the path of a value in `document` that has not arrived in `parsed`."""
@@ -36,13 +48,18 @@ class AliasCheck:
         paths = self._ignored(parsed, json.loads(document), ())
         return next((".".join(map(str, path)) for path in paths), None)
 
-    def _ignored(
-        self, parsed: Any, stored: Any, path: tuple[object, ...]
-    ) -> Iterator[tuple[object, ...]]:
+    def _ignored(self, parsed: Any, stored: Any, path: _Path) -> Iterator[_Path]:
+        if isinstance(stored, str) and not isinstance(parsed, str):
+            # The text of a `Json[...]` field is a document too.
+            with contextlib.suppress(ValueError, RecursionError):
+                stored = json.loads(stored)
         if getattr(parsed, "__pydantic_root_model__", False):
             yield from self._ignored(parsed.root, stored, path)
         elif type(parsed) in self._fields and isinstance(stored, dict):
             fields = self._fields[type(parsed)]
+            own_keys = {key for field in fields for key in (*field.stored_keys, *field.read_keys)}
+            if not _can_rename_keys(type(parsed)):
+                yield from self._dropped(stored, own_keys, path)
             for field in fields:
                 key = next((key for key in field.stored_keys if key in stored), None)
                 if key is None:
@@ -55,6 +72,7 @@ class AliasCheck:
                 if not is_read_by_another and not _is_stored_as(value, stored[key]):
                     yield (*path, key)
         elif isinstance(parsed, dict | frozendict) and isinstance(stored, dict):
+            yield from self._dropped(stored, parsed, path)
             # Validation converts keys, such as "7" to 7, and keeps their order.
             for key, stored_key in zip(parsed, stored, strict=False):
                 own_key = key if key in stored else stored_key
@@ -63,15 +81,60 @@ class AliasCheck:
             for index, (item, stored_item) in enumerate(zip(parsed, stored, strict=False)):
                 yield from self._ignored(item, stored_item, (*path, index))
 
+    def _dropped(
+        self, stored: dict[str, object], known_keys: Collection[object], path: _Path
+    ) -> Iterator[_Path]:
+        """Searches the keys that the result lacks, if a hidden class has probably stored them."""
+        if all(key in known_keys for key in stored):
+            return
+        for fields in self._hidden:
+            if not _can_store(fields, stored, known_keys):
+                continue
+            yield from ((*path, key) for key in _unread(fields, stored) if key not in known_keys)
+            # A class within one of its fields can also have made a union pass over it.
+            parts = {
+                key: stored[key] for key in _stored_keys(fields, stored) if key not in known_keys
+            }
+            for part_path, part in _objects_within(parts, path):
+                for inner in self._hidden:
+                    if _can_store(inner, part, part):
+                        yield from ((*part_path, key) for key in _unread(inner, part))
 
-def _class_schemas(schema: object) -> Iterator[dict[str, Any]]:
+
+def _stored_keys(fields: list[_Field], stored: dict[str, object]) -> list[str]:
+    return [key for field in fields for key in field.stored_keys if key in stored]
+
+
+def _can_store(fields: list[_Field], stored: dict[str, object], keys: Collection[object]) -> bool:
+    """Returns whether `stored` has a class's required fields, and the class has those of `keys`."""
+    own_keys = _stored_keys(fields, stored)
+    has_required = all(_stored_keys([field], stored) for field in fields if field.is_required)
+    return has_required and all(key in own_keys for key in stored if key in keys)
+
+
+def _unread(fields: list[_Field], stored: dict[str, object]) -> list[str]:
+    """Returns the keys of `stored` that belong to a field which finds nothing to read."""
+    missing = [field for field in fields if stored.keys().isdisjoint(field.read_keys)]
+    return _stored_keys(missing, stored)
+
+
+def _objects_within(stored: object, path: _Path) -> Iterator[tuple[_Path, dict[str, object]]]:
+    if isinstance(stored, dict | list):
+        for key, item in stored.items() if isinstance(stored, dict) else enumerate(stored):
+            if isinstance(item, dict):
+                yield (*path, key), item
+            yield from _objects_within(item, (*path, key))
+
+
+def _nodes(schema: object) -> Iterator[dict[str, Any]]:
     if isinstance(schema, dict):
-        if isinstance(schema.get("cls"), type) and schema.get("type") in ("model", "dataclass"):
+        is_class = isinstance(schema.get("cls"), type) and "type" in schema
+        if is_class or (schema.get("type") == "union" and "choices" in schema):
             yield schema
-        yield from _class_schemas(list(schema.values()))
+        yield from _nodes(list(schema.values()))
     elif isinstance(schema, list | tuple):
         for item in schema:
-            yield from _class_schemas(item)
+            yield from _nodes(item)
 
 
 def _fields_of(class_schema: dict[str, Any]) -> Iterator[_Field]:
@@ -92,7 +155,10 @@ def _fields_of(class_schema: dict[str, Any]) -> Iterator[_Field]:
             stored_keys.append(name)
         aliases = field.get("validation_alias") if config.get("validate_by_alias", True) else None
         read_keys = _first_keys(aliases or name)
-        yield _Field(name, stored_keys, [*read_keys, name] if reads_names else read_keys)
+        if reads_names:
+            read_keys.append(name)
+        is_required = field.get("required", True) and field["schema"]["type"] != "default"
+        yield _Field(name, stored_keys, read_keys, is_required)
 
 
 def _first_keys(aliases: str | list[Any]) -> list[str]:

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from types import MappingProxyType
-from typing import Annotated, Any, Self
+from typing import Annotated, Any, Literal, NotRequired, Self, TypedDict
 from uuid import UUID
 
 import pydantic
@@ -230,6 +230,33 @@ class RenamedPrice(Price):
         return {"cents": data["inCents"]} if "inCents" in data else data
 
 
+class Cancelled(pydantic.BaseModel):
+    reason: str = ""
+
+
+class Charge(pydantic.BaseModel, strict=True, extra="forbid"):
+    cents: int = Field(serialization_alias="inCents")
+    day: date = date(2030, 1, 2)
+
+
+class Invoice(pydantic.BaseModel):
+    items: list[Charge]
+
+
+class Purchase(pydantic.BaseModel):
+    kind: Literal["purchase"] = "purchase"
+    cents: int = Field(0, serialization_alias="inCents")
+
+
+class Refund(pydantic.BaseModel):
+    kind: Literal["refund"] = "refund"
+    cents: int = Field(0, alias="inCents")
+
+
+class Discount(TypedDict):
+    cents: NotRequired[Annotated[int, Field(serialization_alias="inCents")]]
+
+
 PRICE = Price(cents=500)
 
 
@@ -240,6 +267,12 @@ PRICE = Price(cents=500)
         (RoundedPrice(cents=500), "inCents"),
         (Fee(500), "cents"),
         (holding(dict[int, list[Price | None]], {7: [None, PRICE]}), "held.7.1.inCents"),
+        (holding(pydantic.Json[Price], PRICE), "held.inCents"),
+        (holding(Charge | Cancelled, Charge(cents=500)), "held.inCents"),
+        (holding(Cancelled | Price, PRICE), "held.inCents"),
+        (holding(list[Charge] | list[Cancelled], [Charge(cents=500)]), "held.0.inCents"),
+        (holding(Invoice | Cancelled, Invoice(items=[Charge(cents=500)])), "held.items.0.inCents"),
+        (holding(Discount, {"cents": 500}), "held.inCents"),
         (pydantic.RootModel[list[Price]]([PRICE]), "0.inCents"),
         (holding(int, 500, Field(0, validation_alias="other")), "held"),
         (holding(int, 500, Field(0, validation_alias=AliasPath("other", 0))), "held"),
@@ -260,6 +293,8 @@ def test_parse_fails_instead_of_ignoring_a_stored_value(data: object, path: str)
         Price(cents=0),
         RenamedPrice(cents=500),
         holding(Fee, Fee(500)),
+        holding(Charge | Cancelled, Cancelled(reason="inCents")),
+        holding(Purchase | Refund, Refund(inCents=500)),
         holding(int, 500, 0, alias_generator=str.upper),
         holding(int, 500, Field(0, validation_alias="other"), populate_by_name=True),
         holding(int, 500, Field(0, validation_alias=AliasChoices("other", "held"))),
@@ -272,6 +307,11 @@ def test_parse_accepts_aliases_that_lose_nothing(data: object) -> None:
 
 def test_parse_ignores_a_stored_name_beside_the_one_that_it_reads() -> None:
     assert rsc.Message("a", {"cents": 500, "inCents": 1}).parse(Price) == PRICE
+
+
+@pytest.mark.parametrize("extra", [{"tip": {"inCents": 1}}, {"note": "inCents"}])
+def test_parse_ignores_a_stored_name_within_unknown_data(extra: dict[str, object]) -> None:
+    assert rsc.Message("a", extra).parse(Price | Cancelled) == Price(cents=0)
 
 
 def test_key_is_text() -> None:
