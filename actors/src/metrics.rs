@@ -96,10 +96,14 @@ pub(crate) fn committed(outcome: &WriteOutcome) {
     counter!("rsc_txn_commit_total", "outcome" => outcome).increment(1);
 }
 
+/// Counts heartbeats which show that Redis has lost writes.
+pub(crate) fn loss_detected(heartbeats: u64) {
+    counter!("rsc_metadata_loss_detected_total").increment(heartbeats);
+}
+
 /// Counts the effects of a committed decision.
 pub(crate) fn decided(counts: &DecisionStats) {
     for (name, number) in [
-        ("rsc_metadata_loss_detected_total", counts.evidence_of_loss),
         ("rsc_progress_rows_dropped_total", counts.progress_rows_dropped),
         ("rsc_ownership_violation_total", counts.ownership_violations),
         ("rsc_rebalance_timeout_total", counts.rebalance_timeouts),

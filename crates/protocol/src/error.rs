@@ -169,7 +169,7 @@ error_codes! {
     /// Retry when `rsc streams` no longer lists it. If the deletion does not finish, the
     /// coordinator's log names the cause.
     StreamDeletionInProgress = ("STREAM_DELETION_IN_PROGRESS", 409, Reread),
-    /// Redis lost writes, and the group's metadata is being corrected.
+    /// The group's metadata is being corrected after a restore or lost writes.
     ///
     /// Retry after one or two leases. Find the cause of the loss: a failover, a restore, or a
     /// restart without persistence.

@@ -112,6 +112,7 @@ async fn restore_over_newer_metadata_is_not_reported_as_lost_writes() {
     let health = Cli::for_daemon(&daemon).run(&["health"]).await.stdout;
     assert!(!health.contains("lost writes"), "{health}");
     assert_eq!(api.metric("rsc_metadata_version_regression_total").await, 0.0);
+    assert_eq!(api.metric("rsc_metadata_loss_detected_total").await, 0.0);
 }
 
 /// Both restores have the same revisions, so only `writeId` can invalidate a coordinator's cache.

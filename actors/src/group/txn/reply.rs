@@ -10,6 +10,7 @@ use super::context::Txn;
 use crate::error::{CoordinatorError, TxnError};
 use crate::group::engine::log_transitions;
 use crate::handle::message::{Replies, Reply, Response};
+use crate::metrics;
 
 /// Applies a committed decision to the actor's state and returns the replies that are not parked.
 pub(super) fn success(txn: &mut Txn<'_>, batch: &mut Batch<'_>, committed: Committed) -> Replies {
@@ -21,8 +22,15 @@ pub(super) fn success(txn: &mut Txn<'_>, batch: &mut Batch<'_>, committed: Commi
     // The members' reports repeat a loss that is known already, and has been judged when it was found.
     let is_first_sign = state.lost_version.is_none()
         && decision.stats.corrections_started > decision.stats.corrections_restarted;
-    if is_first_sign && decision.stats.evidence_of_loss > 0 {
-        txn.env.trackers.lost_writes.record();
+    if decision.stats.evidence_of_loss > 0 {
+        if is_first_sign {
+            txn.env.trackers.lost_writes.record();
+        }
+        // A restore starts a correction too, during which members are ahead although nothing was lost.
+        let was_restored = state.cache.last_seen().is_some_and(|loaded| loaded.restore_id.is_some());
+        if is_first_sign || !was_restored {
+            metrics::loss_detected(decision.stats.evidence_of_loss);
+        }
     }
     state.lost_version = None;
     // The commit may have issued a longer lease, and Redis may lose it before the next load.

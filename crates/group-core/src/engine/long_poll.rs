@@ -205,7 +205,7 @@ fn try_complete(
     }
     // A correction needs a fresh report.
     if txn.group.is_correcting() {
-        return respond(txn, Status::Retry, "redis lost writes: send a new heartbeat");
+        return respond(txn, Status::Retry, "metadata correction: send a new heartbeat");
     }
     if !parked.is_due
         && reconcile::view(txn, id) == parked.view

@@ -93,10 +93,10 @@ fn set_key_watermark(
 fn reason(status: Status) -> &'static str {
     match status {
         Status::SyncMetadata => {
-            "redis lost writes: adopt this version, keep only the assigned shards and start no new ones"
+            "metadata correction: adopt this version, keep only the assigned shards and start no new ones"
         }
         Status::RevokePending => {
-            "redis lost writes: waiting for other members to synchronise; start no new shards"
+            "metadata correction: waiting for other members to synchronise; start no new shards"
         }
         _ => "",
     }
