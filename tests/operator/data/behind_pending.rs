@@ -59,80 +59,6 @@ async fn keeps_pending_messages_and_the_newest_of_their_keys() {
 }
 
 #[tokio::test]
-async fn does_not_list_a_long_backlog_in_every_pass_and_keeps_the_order_of_its_keys() {
-    const BACKLOG: u64 = 50_000;
-    let redis = RedisServer::start();
-    let daemon = Daemon::redis(&redis).set("coordination", "index-refresh-interval", "1h").start();
-    let stream = Stream::create(&daemon.api(), "orders", 1, &["billing", "mail"]).await;
-    let fixture = Fixture { redis, daemon, stream };
-    let run_pass = async |remaining: u64| {
-        fixture.expect("retention orders --window 0s --reason r", 0, &[]).await;
-        wait_until("the pass ends", async || fixture.length("orders:0") == BACKLOG + remaining).await;
-    };
-    let backlog = fixture.handle("orders:0", "A", 50_000);
-    let finished = fixture.handle("orders:0", "BBxz", 1);
-    run_pass(3).await;
-
-    // The sweep has passed the first messages of this key, and must not leave them without the next ones.
-    fixture.exec("CONFIG RESETSTAT");
-    fixture.exec(&format!("XACK orders:0 billing {}", finished.join(" ")));
-    fixture.handle("orders:0", "bbxz", 1);
-    run_pass(5).await;
-    assert!(fixture.letters("orders:0").ends_with("abbbbz"));
-    run_pass(1).await;
-    // One listing of the backlog takes 6,250 reads.
-    let reads = fixture.redis.call_count("xrange");
-    assert!(reads < 4_000, "{reads}");
-
-    fixture.exec(&format!("XACK orders:0 billing {}", backlog[25_000]));
-    fixture.exec(&format!("XACK orders:0 billing {}", backlog[25_001]));
-    // The search for them begins now, and each pass lists 10,000 pending messages.
-    wait_until("the passes reach them", async || {
-        fixture.expect("retention orders --window 0s --reason r", 0, &[]).await;
-        fixture.length("orders:0") == BACKLOG
-    })
-    .await;
-
-    // For a key that had only one pending message, the sweep need not go back.
-    let only = fixture.handle("orders:0", "Cxz", 1);
-    run_pass(1).await;
-    fixture.exec(&format!("XACK orders:0 billing {}", only[0]));
-    fixture.handle("orders:0", "ccxz", 1);
-    run_pass(0).await;
-}
-
-#[tokio::test]
-async fn frees_what_a_busy_key_has_worked_off_while_its_backlog_stays_as_long() {
-    let fixture = Fixture::new().await;
-    fixture.handle("orders:0", "A", 1);
-    let mut backlog = fixture.handle("orders:0", "B", 30_000);
-    fixture.expect("retention orders --window 0s --reason r", 0, &[]).await;
-    for _ in 0..3 {
-        backlog.extend(fixture.handle("orders:0", "B", 15_000));
-        let finished: Vec<String> = backlog.drain(..15_000).collect();
-        let ids = finished.iter().map(String::as_str);
-        fixture.redis.exec(&Vec::from_iter(["XACK", "orders:0", "billing"].into_iter().chain(ids)));
-        wait_until("only the backlog is left", async || fixture.length("orders:0") == 30_001).await;
-    }
-}
-
-#[tokio::test]
-async fn frees_the_start_of_a_long_backlog_in_the_next_pass() {
-    let redis = RedisServer::start();
-    let daemon = Daemon::redis(&redis).set("coordination", "index-refresh-interval", "1h").start();
-    let stream = Stream::create(&daemon.api(), "orders", 1, &["billing", "mail"]).await;
-    let fixture = Fixture { redis, daemon, stream };
-    fixture.handle("orders:0", "A", 1);
-    let backlog = fixture.handle("orders:0", "B", 50_000);
-    fixture.handle("orders:0", "xz", 1);
-    for (round, id) in (0..4).zip(&backlog) {
-        fixture.exec(&format!("XACK orders:0 billing {id}"));
-        fixture.expect("retention orders --window 0s --reason r", 0, &[]).await;
-        wait_until("the message is deleted", async || fixture.length("orders:0") == 50_001 - round).await;
-    }
-}
-
-#[tokio::test]
 async fn memory_pressure_leaves_no_older_message_in_the_shard_that_a_key_has_left() {
     let fixture = Fixture::new().await;
     fixture.handle("orders:1", "Abbb", 1);
@@ -190,31 +116,110 @@ async fn keeps_the_newest_message_of_a_key_whose_pending_message_is_large() {
     assert_eq!(fixture.letters("orders:0"), "aaz");
 }
 
-/// Publishes 100,001 messages with different keys, which `billing` leaves pending. The last key is `a`.
-const LEAVE_MANY_KEYS_PENDING: &str = "
-    for number = 1, 100000 do redis.call('XADD', KEYS[1], '*', 'rsc-key', number) end
-    local last = redis.call('XADD', KEYS[1], '*', 'rsc-key', 'a')
-    redis.call('XREADGROUP', 'GROUP', 'billing', 'c', 'STREAMS', KEYS[1], '>')
-    return last";
+/// These sweep tens of thousands of messages, which keeps a core busy.
+mod paired {
+    use super::*;
 
-#[tokio::test]
-async fn stops_and_says_so_where_too_many_keys_are_pending() {
-    let fixture = Fixture::new().await;
-    let last: String = fixture.redis.query(&["EVAL", LEAVE_MANY_KEYS_PENDING, "1", "orders:0"]);
-    fixture.handle("orders:0", "axz", 1);
-    fixture.expect("scale orders 3 --reason r --wait", 0, &[]).await;
-    fixture.handle("orders:2", "axz", 1);
-    fixture.expect("retention orders --window 0s --reason r", 0, &[]).await;
-    let explanation = format!(
-        "\"billing\" holds back shard 0: too many keys have pending messages, so retention stops at message \
-         {last}"
-    );
-    let is_stopped = async || fixture.rsc("retention orders").await.stdout.contains(&explanation);
-    wait_until("retention stops", is_stopped).await;
-    assert_eq!((fixture.length("orders:0"), fixture.length("orders:2")), (100_004, 3));
+    #[tokio::test]
+    async fn does_not_list_a_long_backlog_in_every_pass_and_keeps_the_order_of_its_keys() {
+        const BACKLOG: u64 = 50_000;
+        let redis = RedisServer::start();
+        let daemon = Daemon::redis(&redis).set("coordination", "index-refresh-interval", "1h").start();
+        let stream = Stream::create(&daemon.api(), "orders", 1, &["billing", "mail"]).await;
+        let fixture = Fixture { redis, daemon, stream };
+        let run_pass = async |remaining: u64| {
+            fixture.expect("retention orders --window 0s --reason r", 0, &[]).await;
+            wait_until("the pass ends", async || fixture.length("orders:0") == BACKLOG + remaining).await;
+        };
+        let backlog = fixture.handle("orders:0", "A", 50_000);
+        let finished = fixture.handle("orders:0", "BBxz", 1);
+        run_pass(3).await;
 
-    fixture.exec("XGROUP DELCONSUMER orders:0 billing c");
-    wait_until("retention goes on", async || !is_stopped().await).await;
-    fixture.wait_for_letters("orders:2", "").await;
-    assert_eq!(fixture.length("orders:0"), 0);
+        // The sweep has passed the first messages of this key, and must not leave them without the next ones.
+        fixture.exec("CONFIG RESETSTAT");
+        fixture.exec(&format!("XACK orders:0 billing {}", finished.join(" ")));
+        fixture.handle("orders:0", "bbxz", 1);
+        run_pass(5).await;
+        assert!(fixture.letters("orders:0").ends_with("abbbbz"));
+        run_pass(1).await;
+        // One listing of the backlog takes 6,250 reads.
+        let reads = fixture.redis.call_count("xrange");
+        assert!(reads < 4_000, "{reads}");
+
+        fixture.exec(&format!("XACK orders:0 billing {}", backlog[25_000]));
+        fixture.exec(&format!("XACK orders:0 billing {}", backlog[25_001]));
+        // The search for them begins now, and each pass lists 10,000 pending messages.
+        wait_until("the passes reach them", async || {
+            fixture.expect("retention orders --window 0s --reason r", 0, &[]).await;
+            fixture.length("orders:0") == BACKLOG
+        })
+        .await;
+
+        // For a key that had only one pending message, the sweep need not go back.
+        let only = fixture.handle("orders:0", "Cxz", 1);
+        run_pass(1).await;
+        fixture.exec(&format!("XACK orders:0 billing {}", only[0]));
+        fixture.handle("orders:0", "ccxz", 1);
+        run_pass(0).await;
+    }
+
+    #[tokio::test]
+    async fn frees_what_a_busy_key_has_worked_off_while_its_backlog_stays_as_long() {
+        let fixture = Fixture::new().await;
+        fixture.handle("orders:0", "A", 1);
+        let mut backlog = fixture.handle("orders:0", "B", 30_000);
+        fixture.expect("retention orders --window 0s --reason r", 0, &[]).await;
+        for _ in 0..3 {
+            backlog.extend(fixture.handle("orders:0", "B", 15_000));
+            let finished: Vec<String> = backlog.drain(..15_000).collect();
+            let ids = finished.iter().map(String::as_str);
+            fixture.redis.exec(&Vec::from_iter(["XACK", "orders:0", "billing"].into_iter().chain(ids)));
+            wait_until("only the backlog is left", async || fixture.length("orders:0") == 30_001).await;
+        }
+    }
+
+    #[tokio::test]
+    async fn frees_the_start_of_a_long_backlog_in_the_next_pass() {
+        let redis = RedisServer::start();
+        let daemon = Daemon::redis(&redis).set("coordination", "index-refresh-interval", "1h").start();
+        let stream = Stream::create(&daemon.api(), "orders", 1, &["billing", "mail"]).await;
+        let fixture = Fixture { redis, daemon, stream };
+        fixture.handle("orders:0", "A", 1);
+        let backlog = fixture.handle("orders:0", "B", 50_000);
+        fixture.handle("orders:0", "xz", 1);
+        for (round, id) in (0..4).zip(&backlog) {
+            fixture.exec(&format!("XACK orders:0 billing {id}"));
+            fixture.expect("retention orders --window 0s --reason r", 0, &[]).await;
+            wait_until("the message is deleted", async || fixture.length("orders:0") == 50_001 - round).await;
+        }
+    }
+
+    /// Publishes 100,001 messages with different keys, which `billing` leaves pending. The last key is `a`.
+    const LEAVE_MANY_KEYS_PENDING: &str = "
+        for number = 1, 100000 do redis.call('XADD', KEYS[1], '*', 'rsc-key', number) end
+        local last = redis.call('XADD', KEYS[1], '*', 'rsc-key', 'a')
+        redis.call('XREADGROUP', 'GROUP', 'billing', 'c', 'STREAMS', KEYS[1], '>')
+        return last";
+
+    #[tokio::test]
+    async fn stops_and_says_so_where_too_many_keys_are_pending() {
+        let fixture = Fixture::new().await;
+        let last: String = fixture.redis.query(&["EVAL", LEAVE_MANY_KEYS_PENDING, "1", "orders:0"]);
+        fixture.handle("orders:0", "axz", 1);
+        fixture.expect("scale orders 3 --reason r --wait", 0, &[]).await;
+        fixture.handle("orders:2", "axz", 1);
+        fixture.expect("retention orders --window 0s --reason r", 0, &[]).await;
+        let explanation = format!(
+            "\"billing\" holds back shard 0: too many keys have pending messages, so retention stops at message \
+             {last}"
+        );
+        let is_stopped = async || fixture.rsc("retention orders").await.stdout.contains(&explanation);
+        wait_until("retention stops", is_stopped).await;
+        assert_eq!((fixture.length("orders:0"), fixture.length("orders:2")), (100_004, 3));
+
+        fixture.exec("XGROUP DELCONSUMER orders:0 billing c");
+        wait_until("retention goes on", async || !is_stopped().await).await;
+        fixture.wait_for_letters("orders:2", "").await;
+        assert_eq!(fixture.length("orders:0"), 0);
+    }
 }
