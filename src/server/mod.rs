@@ -27,6 +27,7 @@ use tokio::time::error::Elapsed;
 
 use self::deployment::Claim;
 use self::listener::{Listener, listen};
+pub(crate) use self::reload::RELOAD_TIME;
 use self::users::ConfiguredUsers;
 use crate::auth::{Authenticator, GeneratedCredentials};
 use crate::config::{Config, ServerConfig, Sources};

@@ -10,8 +10,9 @@ use anyhow::Context;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::task::JoinHandle;
 
-/// A change takes effect at the second poll that sees it, and thus within 5 s.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// The time within which a change takes effect: at the second poll that sees it, with a second to spare.
+pub(crate) const RELOAD_TIME: Duration = Duration::from_secs(2 * POLL_INTERVAL.as_secs() + 1);
 
 /// A part of the server that is loaded from files.
 pub(super) trait Reloadable: Send + Sync + 'static {

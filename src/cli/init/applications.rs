@@ -16,6 +16,7 @@ use super::redis_users::{self, COMMAND_KEYWORD, CONFIG_KEYWORD, NewUser, Report,
 use super::rights::Rights;
 use super::sentinel;
 use crate::config::{self, Config, Sources, UserConfig};
+use crate::server::RELOAD_TIME;
 
 /// Names the administrator of Redis, instead of `redis-admin.password`.
 const ADMIN_VARIABLE: &str = "RSC_REDIS__USERNAME";
@@ -255,12 +256,18 @@ impl ExistingDeployment {
 
         let mut lines = vec![heading];
         lines.extend(super::describe(&changes));
-        let reload = "coordinators reload rsc.toml within 5 s, and only then accept a new login";
-        lines.push(format!("\n{reload}; copy it to those that use another file"));
+        lines.push(
+            "\ncoordinators reload rsc.toml within 5 s; copy it to those that use another file".to_owned(),
+        );
         match servers {
             Ok(servers) => {
                 let redis = self.keeping_redis_config_private(|| runtime.block_on(servers.apply(change)));
                 lines.extend(redis.lines);
+                // Until the coordinators reload, they refuse the new login, and would create a stream
+                // that the new Redis user can read.
+                if redis.has_updated_redis {
+                    std::thread::sleep(RELOAD_TIME);
+                }
                 Ok(Report { lines, ..redis })
             }
             Err(error) => {

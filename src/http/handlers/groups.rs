@@ -69,8 +69,11 @@ async fn check_no_leak(state: &AppState, stream: &str, caller: &Streams) -> Resu
     let message = format!(
         "stream {stream} would share its Redis keys with {shorter}, and {user} may use only {shorter}"
     );
-    let hint =
-        format!("choose a name that does not begin with \"{shorter}:\", or give that user both streams");
+    let pattern = rsc_protocol::shell_quote(&format!("{shorter}*"));
+    let hint = format!(
+        "choose a name that does not begin with \"{shorter}:\", or give that user both streams: \
+         add a successor with rsc init --stream {pattern}, and remove the old one"
+    );
     Err(CoordinatorError::invalid(message).with_hint(hint).into())
 }
 

@@ -67,11 +67,12 @@ expect_new_grants() {
   publish_and_drain 60
 }
 
-# Waits until both coordinators have reloaded their users $1 times. An earlier login would count
-# against the rate limit.
+# Waits until both coordinators have noticed change number $1 of their users, and checks that SIGHUP
+# reloads them again. An earlier login would count against the rate limit.
 expect_reloads() {
+  eventually "^$((4 * $1 - 2))\$" grep -c 'reloaded.*users' ~/coordinators.log
   kill -HUP "$(jobs -p %2)" "$second_coordinator"
-  eventually "^$((2 * $1))\$" grep -c 'reloaded.*users' ~/coordinators.log
+  eventually "^$((4 * $1))\$" grep -c 'reloaded.*users' ~/coordinators.log
 }
 
 # The only change of configuration: retention runs every second instead of every ten.
