@@ -93,16 +93,20 @@ fn overflows(
         let Some(room) = room_of(memory) else { continue };
         let overflow = |share: &Share| Overflow { node: node.clone(), cause: share.cause.clone() };
 
-        let dead_letters = dead_letters(footprint);
-        if let Some(dead_letters) = dead_letters.as_ref().filter(|share| share.bytes > room) {
-            // On a cluster, the shards of every node add to the same dead letters.
-            let all_shards = footprints.values().flat_map(|footprint| footprint.routed.iter());
-            return all_shards.map(|shard| (shard, overflow(dead_letters))).collect();
-        }
-        let backlog_room = room - dead_letters.as_ref().map_or(0, |share| share.bytes);
         let backlogs: BTreeMap<u32, Share> =
             footprint.shards.iter().filter_map(|(shard, usage)| Some((*shard, backlog(usage)?))).collect();
         let whole_backlog = backlogs.values().map(|share| share.bytes).fold(0, u64::saturating_add);
+        let dead_letters = dead_letters(footprint);
+        if let Some(dead_letters) = dead_letters.as_ref().filter(|share| share.bytes > room) {
+            // A larger backlog is what has left so little room, and purging would not end the refusals.
+            let largest_backlog = backlogs.values().max_by_key(|share| share.bytes);
+            let holder =
+                largest_backlog.filter(|_| whole_backlog > dead_letters.bytes).unwrap_or(dead_letters);
+            // On a cluster, the shards of every node add to the same dead letters.
+            let all_shards = footprints.values().flat_map(|footprint| footprint.routed.iter());
+            return all_shards.map(|shard| (shard, overflow(holder))).collect();
+        }
+        let backlog_room = room - dead_letters.as_ref().map_or(0, |share| share.bytes);
         if whole_backlog <= backlog_room && !memory.evicts_keys {
             continue;
         }
@@ -365,6 +369,14 @@ mod tests {
             usage.backlogs.insert("mail".to_owned(), slowest);
             let decision = decide_on(node(85), stream(12).with_shard(3, usage));
             assert_eq!(decision.full[&3].cause, Cause { group: "mail".to_owned(), holder: expected });
+        }
+    }
+
+    #[test]
+    fn names_the_larger_of_a_backlog_and_dead_letters_that_exceed_the_room() {
+        for (backlog_megabytes, expected) in [(12.0, Holder::DeadLetters), (60.0, Holder::Backlog)] {
+            let decision = decide_on(node(85), stream(12).dead_letters(16.0).backlog(backlog_megabytes, 12));
+            assert_eq!(decision.full[&0].cause.holder, expected);
         }
     }
 
