@@ -29,7 +29,9 @@ pub(crate) async fn of_deletion(storage: &Storage, key: &GroupKey, shard_count: 
     let samples = sample_from(storage, key.stream_prefix(), 0..shard_count, &[name.to_owned()]).await;
     or_failure(samples.map(|samples| {
         let left = unread(&samples, name, |shard, exists| exists || shard < shard_count);
-        Vec::from_iter(left.map(|left| format!("the group leaves {left}; create it again to process them")))
+        Vec::from_iter(
+            left.map(|left| format!("the group leaves {left}; create it again to process that backlog")),
+        )
     }))
 }
 

@@ -539,7 +539,7 @@ fn check_compatible(plan: &CreatePlan, existing: &Group) -> Result<()> {
             rsc_protocol::pluralize(existing.shard_count, "shard")
         );
         return Err(CoordinatorError::new(ErrorCode::ShardCountMismatch, message)
-            .with_hint("omit initialShardCount to use the stream's count"));
+            .with_hint("omit initialShardCount (--shards) to use the stream's count"));
     }
     Ok(())
 }

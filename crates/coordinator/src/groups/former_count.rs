@@ -53,7 +53,7 @@ pub(super) async fn shard_count_of_first(
         pluralize(former, "shard")
     );
     Err(CoordinatorError::new(ErrorCode::ShardCountMismatch, message)
-        .with_hint("omit initialShardCount to use the stream's count, and then use rsc scale"))
+        .with_hint("omit initialShardCount (--shards) to use the stream's count, and then use rsc scale"))
 }
 
 /// Without a Redis consumer group, the new group starts at the first message.
