@@ -11,27 +11,6 @@ use crate::support::{
     setup, wait_for_heartbeats, wait_until_acked,
 };
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn watches_256_shards_with_three_connections() {
-    let (redis, daemon, _stream, log) = setup(256).await;
-    // The group is already past these messages, so they must not wake the consumer.
-    add_messages(&redis, 256, 0..256).await;
-    for shard in 0..256 {
-        redis.exec(&["XGROUP", "SETID", &format!("orders:{shard}"), "g", "$"]);
-    }
-    let builder = consumer_builder(&daemon, &redis, &log, "a");
-    let consumer = builder.start(recording_handler(&log)).await.unwrap();
-    wait_until("idle shards are no longer polled", async || {
-        let health = consumer.health().await;
-        health.shards.len() == 256 && health.shards.iter().filter(|it| it.since_read > ms(500)).count() > 64
-    })
-    .await;
-    add_messages(&redis, 256, 256..768).await;
-    log.wait_for_messages(512).await;
-    wait_until("three connections are open", async || redis.client_ports("rsc-consumer").await.len() == 3)
-        .await;
-}
-
 /// Two of the consumers read the same shard in different groups.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn consumers_of_a_process_share_three_connections_until_the_last_is_dropped() {
@@ -125,6 +104,34 @@ async fn takeover_copes_with_deleted_messages_and_slow_housekeeping() {
     assert_eq!(log.numbers(), [4_998, 4_999, 5_000]);
     wait_until_acked(&redis, 1).await;
     assert_eq!(pending_entries(&redis, 0).await, []);
+}
+
+mod paired {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn watches_256_shards_with_three_connections() {
+        let (redis, daemon, _stream, log) = setup(256).await;
+        // The group is already past these messages, so they must not wake the consumer.
+        add_messages(&redis, 256, 0..256).await;
+        for shard in 0..256 {
+            redis.exec(&["XGROUP", "SETID", &format!("orders:{shard}"), "g", "$"]);
+        }
+        let builder = consumer_builder(&daemon, &redis, &log, "a");
+        let consumer = builder.start(recording_handler(&log)).await.unwrap();
+        wait_until("idle shards are no longer polled", async || {
+            let health = consumer.health().await;
+            health.shards.len() == 256
+                && health.shards.iter().filter(|it| it.since_read > ms(500)).count() > 64
+        })
+        .await;
+        add_messages(&redis, 256, 256..768).await;
+        log.wait_for_messages(512).await;
+        wait_until("three connections are open", async || {
+            redis.client_ports("rsc-consumer").await.len() == 3
+        })
+        .await;
+    }
 }
 
 mod exclusive {
