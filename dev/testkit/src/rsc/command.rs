@@ -33,11 +33,9 @@ impl CommandOutput {
 /// Returns the path of the binary: `RSC_TEST_BINARY`, or the one that Cargo builds for the root
 /// package's integration tests.
 pub fn rsc_path() -> String {
-    std::env::var("RSC_TEST_BINARY").or_else(|_| std::env::var("CARGO_BIN_EXE_rsc")).unwrap_or_else(|_| {
-        // Older test runners do not set the variable. Tests run from `target/<profile>/deps`.
-        let test = std::env::current_exe().unwrap();
-        test.parent().unwrap().with_file_name("rsc").to_str().unwrap().to_owned()
-    })
+    std::env::var("RSC_TEST_BINARY")
+        .or_else(|_| std::env::var("CARGO_BIN_EXE_rsc"))
+        .expect("run the test with Cargo, or set RSC_TEST_BINARY to the path of rsc")
 }
 
 /// Builds a command that does not inherit any `RSC_*` variable.
