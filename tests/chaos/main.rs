@@ -109,14 +109,18 @@ async fn short_run_with_the_defaults_loses_no_grant() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn short_run_that_loses_writes_has_no_violations() {
-    run(&Plan::short(Some(0)), None).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes many minutes: make chaos"]
 async fn long_run_has_no_violations() {
     let report = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/chaos-report.md");
     std::fs::create_dir_all(report.parent().unwrap()).unwrap();
     run(&Plan::long(), Some(&report)).await;
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn short_run_that_loses_writes_has_no_violations() {
+        run(&Plan::short(Some(0)), None).await;
+    }
 }

@@ -117,28 +117,39 @@ mod long {
         warns_about_zombie_in_stable_group(&mut browser).await;
         browser.stop().await;
     }
-}
 
-#[tokio::test]
-async fn shows_what_blocks_a_group() {
-    let mut browser = Browser::start();
-    leads_from_front_page_to_stuck_shard(&mut browser).await;
-    reports_idle_consumer(&mut browser).await;
-    reports_migration_blocked_by_other_group(&mut browser).await;
-    shows_owner_of_removed_shard(&mut browser).await;
-    browser.stop().await;
-}
+    #[tokio::test]
+    async fn manages_streams_and_messages() {
+        let mut browser = Browser::start();
+        creates_shows_and_removes_streams_and_groups(&mut browser).await;
+        manages_stream_data(&mut browser).await;
+        skips_and_redrives_a_blocked_message(&mut browser).await;
+        selects_messages_by_key_and_error(&mut browser).await;
+        shows_and_operates_one_key(&mut browser).await;
+        browser.stop().await;
+    }
 
-#[tokio::test]
-async fn shows_failures() {
-    let mut browser = Browser::start();
-    reports_outages_and_reconnects(&mut browser).await;
-    overview_loads_immediately_and_clears_errors(&mut browser).await;
-    shows_api_and_proxy_errors(&mut browser).await;
-    lists_unhealthy_groups_first(&mut browser).await;
-    reports_rejected_writes(&mut browser).await;
-    reports_filling_redis(&mut browser).await;
-    browser.stop().await;
+    #[tokio::test]
+    async fn shows_failures() {
+        let mut browser = Browser::start();
+        reports_outages_and_reconnects(&mut browser).await;
+        overview_loads_immediately_and_clears_errors(&mut browser).await;
+        shows_api_and_proxy_errors(&mut browser).await;
+        lists_unhealthy_groups_first(&mut browser).await;
+        reports_rejected_writes(&mut browser).await;
+        reports_filling_redis(&mut browser).await;
+        browser.stop().await;
+    }
+
+    #[tokio::test]
+    async fn shows_what_blocks_a_group() {
+        let mut browser = Browser::start();
+        leads_from_front_page_to_stuck_shard(&mut browser).await;
+        reports_idle_consumer(&mut browser).await;
+        reports_migration_blocked_by_other_group(&mut browser).await;
+        shows_owner_of_removed_shard(&mut browser).await;
+        browser.stop().await;
+    }
 }
 
 #[tokio::test]
@@ -147,17 +158,6 @@ async fn operates_groups() {
     scales_rolls_back_evicts_and_deletes(&mut browser).await;
     configures_pauses_and_seeks(&mut browser).await;
     gives_up_key_order(&mut browser).await;
-    browser.stop().await;
-}
-
-#[tokio::test]
-async fn manages_streams_and_messages() {
-    let mut browser = Browser::start();
-    creates_shows_and_removes_streams_and_groups(&mut browser).await;
-    manages_stream_data(&mut browser).await;
-    skips_and_redrives_a_blocked_message(&mut browser).await;
-    selects_messages_by_key_and_error(&mut browser).await;
-    shows_and_operates_one_key(&mut browser).await;
     browser.stop().await;
 }
 

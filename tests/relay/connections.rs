@@ -190,11 +190,6 @@ async fn leaves_an_old_primary_that_turns_read_only() {
 }
 
 #[tokio::test]
-async fn leaves_an_old_primary_that_is_read_only_for_new_sessions() {
-    switch_over(&["ALTER DATABASE postgres SET default_transaction_read_only = on"]).await;
-}
-
-#[tokio::test]
 async fn url_or_role_may_override_a_read_only_database() {
     let fixture = Fixture::start().await;
     let database = fixture.postgres.connect().await;
@@ -248,5 +243,14 @@ async fn works_through_pgbouncer_in_transaction_mode() {
     assert_eq!(fixture.published("a"), Vec::from_iter(1..=1_500));
     for relay in relays {
         assert!(!relay.log().contains("WARN"));
+    }
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test]
+    async fn leaves_an_old_primary_that_is_read_only_for_new_sessions() {
+        switch_over(&["ALTER DATABASE postgres SET default_transaction_read_only = on"]).await;
     }
 }

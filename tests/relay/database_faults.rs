@@ -30,24 +30,6 @@ async fn waits_through_a_restart_and_reads_nothing_from_a_standby() {
 }
 
 #[tokio::test]
-async fn resumes_within_30_s_when_the_host_vanishes() {
-    let fixture = Fixture::start().await;
-    let database = Proxy::start(fixture.postgres.port);
-    let relay = Relay::start(&fixture.cli(), &["orders", "--database-url", &url_at(database.port())]).await;
-    // The stream's own connection may open only after the relay has started.
-    fixture.insert(&["a"], 1..=1).await;
-    fixture.wait_for_rows(0).await;
-
-    database.mute_open_connections();
-    let vanished = Instant::now();
-    fixture.insert(&["a"], 2..=2).await;
-    fixture.wait_for_rows(0).await;
-
-    assert!(vanished.elapsed() < Duration::from_secs(30), "{:?}", vanished.elapsed());
-    assert!(relay.log().contains(DATABASE_WARNING));
-}
-
-#[tokio::test]
 async fn delete_that_fails_or_does_nothing_is_retried_before_the_next_read() {
     let fixture = Fixture::start().await;
     let deletes = StatementCounter::start(&fixture.postgres, StatementCounter::DELETES);
@@ -125,5 +107,24 @@ mod long {
         let abandoned = "SELECT count(*) FROM pg_stat_activity WHERE query LIKE 'SELECT FROM outbox%'";
         let has_ended = async || fixture.postgres.number(abandoned).await == 0;
         wait_until("the relay's statement has ended", has_ended).await;
+    }
+
+    #[tokio::test]
+    async fn resumes_within_30_s_when_the_host_vanishes() {
+        let fixture = Fixture::start().await;
+        let database = Proxy::start(fixture.postgres.port);
+        let relay =
+            Relay::start(&fixture.cli(), &["orders", "--database-url", &url_at(database.port())]).await;
+        // The stream's own connection may open only after the relay has started.
+        fixture.insert(&["a"], 1..=1).await;
+        fixture.wait_for_rows(0).await;
+
+        database.mute_open_connections();
+        let vanished = Instant::now();
+        fixture.insert(&["a"], 2..=2).await;
+        fixture.wait_for_rows(0).await;
+
+        assert!(vanished.elapsed() < Duration::from_secs(30), "{:?}", vanished.elapsed());
+        assert!(relay.log().contains(DATABASE_WARNING));
     }
 }

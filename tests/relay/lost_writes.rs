@@ -330,11 +330,6 @@ mod paired {
     async fn sentinel_failover_with_a_killed_relay() {
         lost_events_return_in_order(Servers::Sentinel(RedisSentinel::start()), Relays::OneKilled).await;
     }
-
-    #[tokio::test]
-    async fn cluster_failover_with_two_relays() {
-        lost_events_return_in_order(Servers::Cluster(RedisCluster::start()), Relays::Two).await;
-    }
 }
 
 mod long {
@@ -363,5 +358,10 @@ mod long {
     #[tokio::test]
     async fn cluster_failover_without_a_relay() {
         lost_events_return_in_order(Servers::Cluster(RedisCluster::start()), Relays::NoneRunning).await;
+    }
+
+    #[tokio::test]
+    async fn cluster_failover_with_two_relays() {
+        lost_events_return_in_order(Servers::Cluster(RedisCluster::start()), Relays::Two).await;
     }
 }

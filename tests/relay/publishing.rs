@@ -196,27 +196,6 @@ mod paired {
     use super::*;
 
     #[tokio::test]
-    async fn large_rows_are_read_in_parts_and_do_not_end_the_pass() {
-        let fixture = Fixture::start().await;
-        let backlog = "INSERT INTO outbox (event_id, stream, event_key, data)
-            SELECT gen_random_uuid(), 'orders', key, rpad(number::text, size)
-            FROM (VALUES ('a-refused', 30, 250000), ('b', 500, 200000)) AS keys (key, count, size),
-                generate_series(1, count) AS number
-            ORDER BY number";
-        fixture.postgres.execute(backlog).await;
-
-        // The refused rows fill a read by their bytes alone.
-        let mut relay = Relay::start(&fixture.cli(), &["orders", "--max-message-size", "210kB"]).await;
-        fixture.wait_for_rows(30).await;
-
-        assert_eq!(fixture.message_count(), 500);
-        let status = std::fs::read_to_string(format!("/proc/{}/status", relay.process().id())).unwrap();
-        let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
-        let peak_kilobytes: u64 = peak.trim().trim_end_matches(" kB").parse().unwrap();
-        assert!(peak_kilobytes < 150_000, "{peak_kilobytes} kB");
-    }
-
-    #[tokio::test]
     async fn live_rows_pass_a_bulk_write() {
         let fixture = Fixture::start().await;
         // The walk visits the live key last, and a smaller bulk write of another stream is newer.
@@ -258,34 +237,6 @@ mod paired {
         // The test itself has read the outbox once.
         assert!((20_001..25_000).contains(&fetched), "{fetched} rows were fetched");
     }
-
-    #[tokio::test]
-    async fn backlog_costs_the_same_whatever_the_statistics_say() {
-        const ROWS: i64 = 20_000;
-        let small = insert(&["a"], 1..=300);
-        for analysis in [
-            "ANALYZE outbox".to_owned(),
-            format!("{small} DELETE FROM outbox; COMMIT; ANALYZE outbox"),
-            format!("{} ANALYZE outbox", small.replace("'orders'", "'other'")),
-        ] {
-            let fixture = Fixture::start().await;
-            fixture.postgres.execute(&analysis).await;
-            fixture.insert(&["a", "b", "c", "d"], 1..=5_000).await;
-
-            fixture.once().await.expect_success();
-
-            let statistic = async |sum: &str| {
-                fixture
-                    .postgres
-                    .number(&format!("SELECT {sum} FROM pg_stat_user_tables WHERE relname = 'outbox'"))
-                    .await
-            };
-            wait_until("the statistics arrive", async || statistic("n_tup_del").await >= ROWS).await;
-            // Each row is fetched once to read it. Some are also among the newest, and are searched.
-            let fetched = statistic("seq_tup_read + idx_tup_fetch").await;
-            assert!(fetched < 3 * ROWS, "{fetched} rows were fetched after {analysis}");
-        }
-    }
 }
 
 mod exclusive {
@@ -318,5 +269,58 @@ mod exclusive {
 
         delays.sort();
         assert!(delays[10] < Duration::from_millis(100), "{delays:?}");
+    }
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test]
+    async fn backlog_costs_the_same_whatever_the_statistics_say() {
+        const ROWS: i64 = 20_000;
+        let small = insert(&["a"], 1..=300);
+        for analysis in [
+            "ANALYZE outbox".to_owned(),
+            format!("{small} DELETE FROM outbox; COMMIT; ANALYZE outbox"),
+            format!("{} ANALYZE outbox", small.replace("'orders'", "'other'")),
+        ] {
+            let fixture = Fixture::start().await;
+            fixture.postgres.execute(&analysis).await;
+            fixture.insert(&["a", "b", "c", "d"], 1..=5_000).await;
+
+            fixture.once().await.expect_success();
+
+            let statistic = async |sum: &str| {
+                fixture
+                    .postgres
+                    .number(&format!("SELECT {sum} FROM pg_stat_user_tables WHERE relname = 'outbox'"))
+                    .await
+            };
+            wait_until("the statistics arrive", async || statistic("n_tup_del").await >= ROWS).await;
+            // Each row is fetched once to read it. Some are also among the newest, and are searched.
+            let fetched = statistic("seq_tup_read + idx_tup_fetch").await;
+            assert!(fetched < 3 * ROWS, "{fetched} rows were fetched after {analysis}");
+        }
+    }
+
+    #[tokio::test]
+    async fn large_rows_are_read_in_parts_and_do_not_end_the_pass() {
+        let fixture = Fixture::start().await;
+        let backlog = "INSERT INTO outbox (event_id, stream, event_key, data)
+            SELECT gen_random_uuid(), 'orders', key, rpad(number::text, size)
+            FROM (VALUES ('a-refused', 30, 250000), ('b', 500, 200000)) AS keys (key, count, size),
+                generate_series(1, count) AS number
+            ORDER BY number";
+        fixture.postgres.execute(backlog).await;
+
+        // The refused rows fill a read by their bytes alone.
+        let mut relay = Relay::start(&fixture.cli(), &["orders", "--max-message-size", "210kB"]).await;
+        fixture.wait_for_rows(30).await;
+
+        assert_eq!(fixture.message_count(), 500);
+        let status = std::fs::read_to_string(format!("/proc/{}/status", relay.process().id())).unwrap();
+        let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
+        let peak_kilobytes: u64 = peak.trim().trim_end_matches(" kB").parse().unwrap();
+        assert!(peak_kilobytes < 150_000, "{peak_kilobytes} kB");
     }
 }

@@ -14,32 +14,6 @@ fn as_strs(keys: &[String]) -> Vec<&str> {
 }
 
 #[tokio::test]
-async fn relay_without_redis_reads_once_a_second_and_leaves_the_rows_to_another() {
-    let fixture = Fixture::start().await;
-    let redis = Proxy::start(fixture.redis.port());
-    let reads = StatementCounter::start(&fixture.postgres, StatementCounter::READS);
-    let cli = fixture.cli().env("RSC_REDIS_URL", &redis.redis_url()).env("RSC_DATABASE_URL", &reads.url());
-    let cut_off = Relay::start(&cli, &["orders", "--publish-timeout", "500ms"]).await;
-    redis.set_upstream(None);
-    let keys: Vec<String> = (0..100).map(|number| number.to_string()).collect();
-    fixture.insert(&as_strs(&keys), 1..=100).await;
-
-    // From now on, a publish fails at once.
-    cut_off.wait_for_log("Redis is away").await;
-    let started = Instant::now();
-    reads.wait_for(reads.count() + 4).await;
-    assert!(started.elapsed() >= Duration::from_secs(3), "{:?}", started.elapsed());
-
-    fixture.once().await.expect_success();
-    assert_eq!(fixture.message_count(), 10_000);
-
-    redis.set_upstream(Some(fixture.redis.port()));
-    fixture.insert(&["0"], 101..=101).await;
-    fixture.wait_for_rows(0).await;
-    assert_eq!(fixture.published("0"), Vec::from_iter(1..=101));
-}
-
-#[tokio::test]
 async fn relay_reads_once_a_second_while_every_shard_is_full() {
     let fixture = Fixture::start().await;
     let reads = StatementCounter::start(&fixture.postgres, StatementCounter::READS);
@@ -70,32 +44,8 @@ async fn fill_shard(fixture: &Fixture, key: &str) {
     .await;
 }
 
-mod paired {
+mod long {
     use super::*;
-
-    #[tokio::test]
-    async fn full_shard_delays_no_other_key() {
-        let fixture = Fixture::start().await;
-        let refused: Vec<String> = keys_in_shard("a", 0, SHARDS).take(100).collect();
-        let healthy = keys_in_shard("b", 1, SHARDS).next().unwrap();
-        fill_shard(&fixture, &keys_in_shard("flood", 0, SHARDS).next().unwrap()).await;
-        fixture.insert(&as_strs(&refused), 1..=100).await;
-        // Each read of 2 MiB then has 1,000 rows.
-        fixture.postgres.execute("UPDATE outbox SET data = rpad(data, 2000)").await;
-        let relay = fixture.relay().await;
-        relay.wait_for_log(PUBLISH_WARNING).await;
-
-        let inserted = Instant::now();
-        fixture.insert(&[&healthy], 1..=2_500).await;
-        fixture.wait_for_rows(10_000).await;
-        // A pause after each of the ten refused reads would take longer.
-        assert!(inserted.elapsed() < Duration::from_secs(8), "{:?}", inserted.elapsed());
-        assert_eq!(fixture.published(&healthy), Vec::from_iter(1..=2_500));
-
-        fixture.redis.exec(&["CONFIG", "SET", "maxmemory", "1gb"]);
-        fixture.wait_for_rows(0).await;
-        assert_eq!(fixture.published(&refused[0]), Vec::from_iter(1..=100));
-    }
 
     #[tokio::test]
     async fn dead_node_of_a_cluster_delays_other_keys_by_one_publish_timeout() {
@@ -128,5 +78,56 @@ mod paired {
             wait_until("the healthy key's row is relayed", is_relayed).await;
             assert!(inserted.elapsed() < Duration::from_secs(8), "{:?}", inserted.elapsed());
         }
+    }
+
+    #[tokio::test]
+    async fn relay_without_redis_reads_once_a_second_and_leaves_the_rows_to_another() {
+        let fixture = Fixture::start().await;
+        let redis = Proxy::start(fixture.redis.port());
+        let reads = StatementCounter::start(&fixture.postgres, StatementCounter::READS);
+        let cli =
+            fixture.cli().env("RSC_REDIS_URL", &redis.redis_url()).env("RSC_DATABASE_URL", &reads.url());
+        let cut_off = Relay::start(&cli, &["orders", "--publish-timeout", "500ms"]).await;
+        redis.set_upstream(None);
+        let keys: Vec<String> = (0..100).map(|number| number.to_string()).collect();
+        fixture.insert(&as_strs(&keys), 1..=100).await;
+
+        // From now on, a publish fails at once.
+        cut_off.wait_for_log("Redis is away").await;
+        let started = Instant::now();
+        reads.wait_for(reads.count() + 4).await;
+        assert!(started.elapsed() >= Duration::from_secs(3), "{:?}", started.elapsed());
+
+        fixture.once().await.expect_success();
+        assert_eq!(fixture.message_count(), 10_000);
+
+        redis.set_upstream(Some(fixture.redis.port()));
+        fixture.insert(&["0"], 101..=101).await;
+        fixture.wait_for_rows(0).await;
+        assert_eq!(fixture.published("0"), Vec::from_iter(1..=101));
+    }
+
+    #[tokio::test]
+    async fn full_shard_delays_no_other_key() {
+        let fixture = Fixture::start().await;
+        let refused: Vec<String> = keys_in_shard("a", 0, SHARDS).take(100).collect();
+        let healthy = keys_in_shard("b", 1, SHARDS).next().unwrap();
+        fill_shard(&fixture, &keys_in_shard("flood", 0, SHARDS).next().unwrap()).await;
+        fixture.insert(&as_strs(&refused), 1..=100).await;
+        // Each read of 2 MiB then has 1,000 rows.
+        fixture.postgres.execute("UPDATE outbox SET data = rpad(data, 2000)").await;
+        let relay = fixture.relay().await;
+        relay.wait_for_log(PUBLISH_WARNING).await;
+
+        let inserted = Instant::now();
+        fixture.insert(&[&healthy], 1..=2_500).await;
+        fixture.wait_for_rows(10_000).await;
+        // A pause after each of the ten refused reads would take longer.
+        assert!(inserted.elapsed() < Duration::from_secs(8), "{:?}", inserted.elapsed());
+        assert_eq!(fixture.published(&healthy), Vec::from_iter(1..=2_500));
+
+        fixture.redis.exec(&["CONFIG", "SET", "maxmemory", "1gb"]);
+        fixture.wait_for_rows(0).await;
+        assert_eq!(fixture.published(&refused[0]), Vec::from_iter(1..=100));
     }
 }

@@ -47,7 +47,39 @@ async fn producer_runs_with_blocked_stderr() {
     assert_eq!(fixture.redis.command::<usize>(&["XLEN", "orders:0"]).await, 1_000);
 }
 
-mod paired {
+/// Returns the listen address from the startup log.
+fn wait_until_it_listens(lines: &mut BufReader<PipeReader>) -> String {
+    for _ in 0..100_000 {
+        let mut line = String::new();
+        assert!(lines.read_line(&mut line).unwrap() > 0, "the process has exited");
+        if let Some((_, rest)) = line.split_once("listening addr=") {
+            return rest.split(' ').next().unwrap().to_owned();
+        }
+    }
+    panic!("there is no ready line");
+}
+
+/// Reads the pipe to EOF with a delay between reads.
+fn read_slowly(mut reader: PipeReader) -> String {
+    let (mut text, mut some) = (Vec::new(), vec![0; 8 * 1024]);
+    loop {
+        let length = reader.read(&mut some).unwrap();
+        if length == 0 {
+            return String::from_utf8(text).unwrap();
+        }
+        text.extend(&some[..length]);
+        std::thread::sleep(Duration::from_millis(10));
+    }
+}
+
+/// Reads the pipe to EOF.
+fn text(mut reader: PipeReader) -> String {
+    let mut text = String::new();
+    reader.read_to_string(&mut text).unwrap();
+    text
+}
+
+mod long {
     use super::*;
 
     #[tokio::test]
@@ -81,64 +113,32 @@ mod paired {
         assert_eq!(code, Some(0));
         drop(lines);
     }
-}
 
-/// Returns the listen address from the startup log.
-fn wait_until_it_listens(lines: &mut BufReader<PipeReader>) -> String {
-    for _ in 0..100_000 {
-        let mut line = String::new();
-        assert!(lines.read_line(&mut line).unwrap() > 0, "the process has exited");
-        if let Some((_, rest)) = line.split_once("listening addr=") {
-            return rest.split(' ').next().unwrap().to_owned();
-        }
+    #[tokio::test]
+    async fn flushes_all_lines_to_slow_reader() {
+        const MESSAGES: usize = 2_000;
+        let fixture = Fixture::with_lease(1, 3_000).await;
+        add_with_distinct_keys(&fixture.redis, 0..MESSAGES as u64).await;
+        let (reader, writer) = std::io::pipe().unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let log = directory.path().join("log");
+        let arguments = ["--fail-every", "1", "--retry-delay", "10m", "--max-retry-delay", "10m"];
+        // Only the debug level has a line for every failure.
+        let filter = ["--log-filter", "info,rsc_client::consumer::failure_log=debug"];
+        let mut slow =
+            spawn(fixture.command("consume", &arguments).args(filter).arg("--log").arg(&log).stderr(writer));
+        wait_until("every message was handled", async || {
+            let reported = std::fs::read_to_string(&log).unwrap_or_default();
+            reported.matches("\"event\":\"failed\"").count() == MESSAGES
+        })
+        .await;
+        // The lines still queued at exit exceed the pipe's capacity.
+        slow.signal(Signal::TERM);
+        let reading = std::thread::spawn(move || read_slowly(reader));
+        let output = slow.wait().await;
+        assert_eq!(output.status.code(), Some(0));
+        let stderr = reading.join().unwrap();
+        assert_eq!(stderr.matches("handler failed; message will be retried").count(), MESSAGES);
+        assert!(stderr.ends_with("handled 0 messages; released 1 shard, abandoned 0\n"), "{stderr}");
     }
-    panic!("there is no ready line");
-}
-
-#[tokio::test]
-async fn flushes_all_lines_to_slow_reader() {
-    const MESSAGES: usize = 2_000;
-    let fixture = Fixture::with_lease(1, 3_000).await;
-    add_with_distinct_keys(&fixture.redis, 0..MESSAGES as u64).await;
-    let (reader, writer) = std::io::pipe().unwrap();
-    let directory = tempfile::tempdir().unwrap();
-    let log = directory.path().join("log");
-    let arguments = ["--fail-every", "1", "--retry-delay", "10m", "--max-retry-delay", "10m"];
-    // Only the debug level has a line for every failure.
-    let filter = ["--log-filter", "info,rsc_client::consumer::failure_log=debug"];
-    let mut slow =
-        spawn(fixture.command("consume", &arguments).args(filter).arg("--log").arg(&log).stderr(writer));
-    wait_until("every message was handled", async || {
-        let reported = std::fs::read_to_string(&log).unwrap_or_default();
-        reported.matches("\"event\":\"failed\"").count() == MESSAGES
-    })
-    .await;
-    // The lines still queued at exit exceed the pipe's capacity.
-    slow.signal(Signal::TERM);
-    let reading = std::thread::spawn(move || read_slowly(reader));
-    let output = slow.wait().await;
-    assert_eq!(output.status.code(), Some(0));
-    let stderr = reading.join().unwrap();
-    assert_eq!(stderr.matches("handler failed; message will be retried").count(), MESSAGES);
-    assert!(stderr.ends_with("handled 0 messages; released 1 shard, abandoned 0\n"), "{stderr}");
-}
-
-/// Reads the pipe to EOF with a delay between reads.
-fn read_slowly(mut reader: PipeReader) -> String {
-    let (mut text, mut some) = (Vec::new(), vec![0; 8 * 1024]);
-    loop {
-        let length = reader.read(&mut some).unwrap();
-        if length == 0 {
-            return String::from_utf8(text).unwrap();
-        }
-        text.extend(&some[..length]);
-        std::thread::sleep(Duration::from_millis(10));
-    }
-}
-
-/// Reads the pipe to EOF.
-fn text(mut reader: PipeReader) -> String {
-    let mut text = String::new();
-    reader.read_to_string(&mut text).unwrap();
-    text
 }

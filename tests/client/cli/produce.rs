@@ -320,23 +320,27 @@ async fn bounds_input_buffer_by_size() {
     writing.join().unwrap();
 }
 
-/// The lines are longer than `PIPE_BUF`.
-#[tokio::test]
-async fn concurrent_log_appends_do_not_interleave() {
-    let fixture = Fixture::new(4).await;
-    let key = "k".repeat(6_000);
-    let input = format!("{key}\tx\n").repeat(2_000);
-    let mut both = Vec::new();
-    for _ in 0..2 {
-        let mut running = fixture.produce(&["--batch", "50"]);
-        let (mut stdin, input) = (running.stdin(), input.clone());
-        both.push((running, std::thread::spawn(move || stdin.write_all(input.as_bytes()))));
+mod long {
+    use super::*;
+
+    /// The lines are longer than `PIPE_BUF`.
+    #[tokio::test]
+    async fn concurrent_log_appends_do_not_interleave() {
+        let fixture = Fixture::new(4).await;
+        let key = "k".repeat(6_000);
+        let input = format!("{key}\tx\n").repeat(2_000);
+        let mut both = Vec::new();
+        for _ in 0..2 {
+            let mut running = fixture.produce(&["--batch", "50"]);
+            let (mut stdin, input) = (running.stdin(), input.clone());
+            both.push((running, std::thread::spawn(move || stdin.write_all(input.as_bytes()))));
+        }
+        for (running, writing) in both {
+            let output = running.wait().await;
+            assert_eq!(output.status.code(), Some(0), "{}", String::from_utf8_lossy(&output.stderr));
+            writing.join().unwrap().unwrap();
+        }
+        // `log` parses every line as JSON.
+        assert_eq!(fixture.log().len(), 4_000);
     }
-    for (running, writing) in both {
-        let output = running.wait().await;
-        assert_eq!(output.status.code(), Some(0), "{}", String::from_utf8_lossy(&output.stderr));
-        writing.join().unwrap().unwrap();
-    }
-    // `log` parses every line as JSON.
-    assert_eq!(fixture.log().len(), 4_000);
 }

@@ -69,40 +69,6 @@ async fn frozen_owner_keeps_its_shard_until_it_is_killed() {
     assert_takeover(&fixture, owner, "PROCESS_ENDED").await;
 }
 
-#[tokio::test]
-async fn will_survives_restarts_of_a_coordinator_with_tls_and_passwords() {
-    let fixture = Fixture::new(1).await;
-    let generated = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
-    fs::write(fixture.path("key.pem"), generated.signing_key.serialize_pem()).unwrap();
-    fs::write(fixture.path("cert.pem"), generated.cert.pem()).unwrap();
-    let path = |name: &str| fixture.path(name).display().to_string();
-    let port = free_port();
-    let start_coordinator = || {
-        Daemon::redis(&fixture.redis)
-            .long_lease()
-            .secure(r#"security.users = [{ username = "app", password = "password", roles = ["MEMBER"] }]"#)
-            .listen(port)
-            .set("server", "tls__certificate-file", &path("cert.pem"))
-            .set("server", "tls__key-file", &path("key.pem"))
-            .start()
-    };
-    let mut coordinator = start_coordinator();
-    let mut owner = command(&fixture, &format!("https://localhost:{port}"), "owner");
-    owner.args(["--user", "app", "--coordinator-ca-file", &path("cert.pem")]).env("RSC_PASSWORD", "password");
-    let [owner, _standby] = start_pair(&fixture, owner).await;
-    wait_for_will(&fixture, "owner").await;
-
-    coordinator.terminate();
-    assert!(coordinator.wait_for_exit().success(), "a will must not delay the shutdown");
-    coordinator = start_coordinator();
-    coordinator.wait_for_log("/will").await;
-    coordinator.kill();
-    let _coordinator = start_coordinator();
-    fixture.assert_stays_active("owner").await;
-    wait_for_will(&fixture, "owner").await;
-    assert_takeover(&fixture, owner, "PROCESS_ENDED").await;
-}
-
 /// Starts `command` with a job of `key`, and lets it leave its group while it retains that key.
 async fn retain(fixture: &Fixture, mut command: Command, key: &str) -> ChildGuard {
     let number = fixture.events("delivered").len() + 1;
@@ -226,4 +192,46 @@ async fn lease_applies_behind_socat() {
         command
     })
     .await;
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test]
+    async fn will_survives_restarts_of_a_coordinator_with_tls_and_passwords() {
+        let fixture = Fixture::new(1).await;
+        let generated = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
+        fs::write(fixture.path("key.pem"), generated.signing_key.serialize_pem()).unwrap();
+        fs::write(fixture.path("cert.pem"), generated.cert.pem()).unwrap();
+        let path = |name: &str| fixture.path(name).display().to_string();
+        let port = free_port();
+        let start_coordinator = || {
+            Daemon::redis(&fixture.redis)
+                .long_lease()
+                .secure(
+                    r#"security.users = [{ username = "app", password = "password", roles = ["MEMBER"] }]"#,
+                )
+                .listen(port)
+                .set("server", "tls__certificate-file", &path("cert.pem"))
+                .set("server", "tls__key-file", &path("key.pem"))
+                .start()
+        };
+        let mut coordinator = start_coordinator();
+        let mut owner = command(&fixture, &format!("https://localhost:{port}"), "owner");
+        owner
+            .args(["--user", "app", "--coordinator-ca-file", &path("cert.pem")])
+            .env("RSC_PASSWORD", "password");
+        let [owner, _standby] = start_pair(&fixture, owner).await;
+        wait_for_will(&fixture, "owner").await;
+
+        coordinator.terminate();
+        assert!(coordinator.wait_for_exit().success(), "a will must not delay the shutdown");
+        coordinator = start_coordinator();
+        coordinator.wait_for_log("/will").await;
+        coordinator.kill();
+        let _coordinator = start_coordinator();
+        fixture.assert_stays_active("owner").await;
+        wait_for_will(&fixture, "owner").await;
+        assert_takeover(&fixture, owner, "PROCESS_ENDED").await;
+    }
 }

@@ -187,33 +187,6 @@ async fn dropped_consumer_cancels_its_job_and_retains_the_key_until_that_ends() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn polls_renewals_and_results_do_not_rewrite_the_keys() {
-    const KEYS: usize = 2_000;
-    let test = Fixture::new(short_lease).await;
-    let script = "for i = 1, ARGV[1] do redis.call('XADD', KEYS[1], '*', 'rsc-key', i, 'number', i) end";
-    test.redis.exec(&["EVAL", script, "1", "orders:0", &KEYS.to_string()]);
-    let a = test.retaining().subscribe().await.unwrap();
-    let mut jobs = Vec::new();
-    while jobs.len() < KEYS {
-        jobs.extend(a.receive(KEYS).await.unwrap());
-    }
-    a.consumer().begin_stop();
-    let _b = test.take_over(test.builder("b"), 0).await;
-
-    let monitor = redis::Client::open(test.redis.url()).unwrap().get_async_monitor().await.unwrap();
-    let mut commands = monitor.into_on_message::<String>();
-    test.wait_for_renewals(2).await;
-    jobs.pop().unwrap().ack().unwrap();
-    test.wait_for_renewals(2).await;
-    test.redis.exec(&["ECHO", "done"]);
-    while let Some(command) = commands.next().await.filter(|command| !command.contains("\"ECHO\"")) {
-        let is_rewrite =
-            command.contains("lua] \"HSET\"") && command.contains("\"retained") && command.len() > KEYS / 2;
-        assert!(!is_rewrite, "{command}");
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn job_is_cancelled_before_its_record_can_expire() {
     let test = Fixture::new(short_lease).await;
     let proxy = Proxy::start(test.redis.port());
@@ -376,4 +349,36 @@ async fn works_while_redis_is_full_and_without_hdel() {
     test.redis.exec(&["CONFIG", "SET", "maxmemory", "0"]);
     test.wait_for(1).await;
     assert!(!test.log.numbers().contains(&0));
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn polls_renewals_and_results_do_not_rewrite_the_keys() {
+        const KEYS: usize = 2_000;
+        let test = Fixture::new(short_lease).await;
+        let script = "for i = 1, ARGV[1] do redis.call('XADD', KEYS[1], '*', 'rsc-key', i, 'number', i) end";
+        test.redis.exec(&["EVAL", script, "1", "orders:0", &KEYS.to_string()]);
+        let a = test.retaining().subscribe().await.unwrap();
+        let mut jobs = Vec::new();
+        while jobs.len() < KEYS {
+            jobs.extend(a.receive(KEYS).await.unwrap());
+        }
+        a.consumer().begin_stop();
+        let _b = test.take_over(test.builder("b"), 0).await;
+
+        let monitor = redis::Client::open(test.redis.url()).unwrap().get_async_monitor().await.unwrap();
+        let mut commands = monitor.into_on_message::<String>();
+        test.wait_for_renewals(2).await;
+        jobs.pop().unwrap().ack().unwrap();
+        test.wait_for_renewals(2).await;
+        test.redis.exec(&["ECHO", "done"]);
+        while let Some(command) = commands.next().await.filter(|command| !command.contains("\"ECHO\"")) {
+            let is_rewrite = command.contains("lua] \"HSET\"")
+                && command.contains("\"retained")
+                && command.len() > KEYS / 2;
+            assert!(!is_rewrite, "{command}");
+        }
+    }
 }

@@ -100,25 +100,6 @@ async fn draining_shard_has_no_healthy_keys_and_its_requests_say_that_they_wait(
     }
 }
 
-/// The retries of one shard need several rounds.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_command_retries_five_thousand_keys() {
-    let (redis, daemon, _stream, log) = setup(1).await;
-    add_with_distinct_keys(&redis, 0..5_000).await;
-    let endpoint = Endpoint::default();
-    let _consumer = endpoint.start(consumer_builder(&daemon, &redis, &log, "a").concurrency(64)).await;
-    wait_until("every key is listed", async || {
-        // Dry runs count towards the rate limit for mutations.
-        tokio::time::sleep(ms(500)).await;
-        rsc(&daemon, "retry orders g --all --dry-run").await.contains(": 5000 messages")
-    })
-    .await;
-    endpoint.fix();
-    let output = rsc(&daemon, "retry orders g --error down").await;
-    assert!(output.starts_with("5000 messages will be retried now"), "{output}");
-    wait_until_acked(&redis, 1).await;
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn backlog_skip_keeps_the_order_across_a_resize_and_spares_other_groups() {
     let redis = RedisServer::start();
@@ -219,4 +200,27 @@ async fn works_with_a_binary_key_on_a_cluster() {
     assert_eq!(endpoint.log.numbers(), [2]);
     assert!(rsc(&daemon, "dlq list orders g --key-base64 /yA=").await.starts_with("2 dead letters"));
     assert!(rsc(&daemon, "tail orders --key-base64 /yA=").await.contains("number=2"));
+}
+
+mod long {
+    use super::*;
+
+    /// The retries of one shard need several rounds.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn one_command_retries_five_thousand_keys() {
+        let (redis, daemon, _stream, log) = setup(1).await;
+        add_with_distinct_keys(&redis, 0..5_000).await;
+        let endpoint = Endpoint::default();
+        let _consumer = endpoint.start(consumer_builder(&daemon, &redis, &log, "a").concurrency(64)).await;
+        wait_until("every key is listed", async || {
+            // Dry runs count towards the rate limit for mutations.
+            tokio::time::sleep(ms(500)).await;
+            rsc(&daemon, "retry orders g --all --dry-run").await.contains(": 5000 messages")
+        })
+        .await;
+        endpoint.fix();
+        let output = rsc(&daemon, "retry orders g --error down").await;
+        assert!(output.starts_with("5000 messages will be retried now"), "{output}");
+        wait_until_acked(&redis, 1).await;
+    }
 }

@@ -40,43 +40,6 @@ impl Blocker {
     }
 }
 
-/// The payloads need several scripts, and lie among messages that need a claim.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn new_owner_loads_only_the_keys_of_parked_messages() {
-    const BACKLOG: u64 = 1_000;
-    let (redis, daemon, _stream, log) = setup(1).await;
-    let payload = "x".repeat(20_000);
-    let add_with = |number: u64, fields: &[&str]| -> String {
-        let command = ["XADD", "orders:0", "*", "number", &number.to_string(), "payload", &payload];
-        redis.query(&[&command, fields].concat())
-    };
-    for number in 0..BACKLOG {
-        match number % 100 {
-            10 => add_with(OTHER + number, &["rsc-key", "other", "customer", "blocked"]),
-            20 => add_with(number, &["customer", "blocked", "rsc-only-group", "another"]),
-            _ => String::new(),
-        };
-        add_with(number, &["customer", "other", "customer", "blocked", "rsc-only-group", "g"]);
-    }
-    let deleted = add_with(BACKLOG, &["customer", "blocked"]);
-    add_with(OTHER + BACKLOG, &["customer", "other"]);
-    // With `max_deliveries`, a read does not count as an attempt.
-    redis.exec(&["XREADGROUP", "GROUP", "g", "former", "STREAMS", "orders:0", ">"]);
-    redis.exec(&["XDEL", "orders:0", &deleted]);
-
-    let sent_bytes = || redis.info("stats").unwrap()["total_net_output_bytes"].parse::<usize>().unwrap();
-    let sent_before = sent_bytes();
-    let blocker = Blocker::default();
-    let builder = consumer_builder(&daemon, &redis, &log, "a").key_field("customer").max_deliveries(1_000);
-    let _consumer = builder.read_ahead(8).start(blocker.handler()).await.unwrap();
-    blocker.handled.wait_for_messages(11).await;
-    assert!(sent_bytes() - sent_before < 200 * payload.len());
-
-    blocker.unblock();
-    wait_until_acked(&redis, 1).await;
-    assert!(blocker.handled.numbers()[11..].iter().copied().eq(0..BACKLOG));
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn crashes_count_no_delivery_for_parked_or_declined_messages() {
     let (redis, daemon, _stream, log) = setup_with(1, short_lease).await;
@@ -144,4 +107,46 @@ async fn shard_waits_at_the_limit_and_other_shards_continue() {
     let parked = consumer.health().await.shards[0].parked;
     assert!((85_000..90_000).contains(&parked), "{parked}");
     assert_eq!(consumer.stop().await.drained, [0, 1]);
+}
+
+mod long {
+    use super::*;
+
+    /// The payloads need several scripts, and lie among messages that need a claim.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn new_owner_loads_only_the_keys_of_parked_messages() {
+        const BACKLOG: u64 = 1_000;
+        let (redis, daemon, _stream, log) = setup(1).await;
+        let payload = "x".repeat(20_000);
+        let add_with = |number: u64, fields: &[&str]| -> String {
+            let command = ["XADD", "orders:0", "*", "number", &number.to_string(), "payload", &payload];
+            redis.query(&[&command, fields].concat())
+        };
+        for number in 0..BACKLOG {
+            match number % 100 {
+                10 => add_with(OTHER + number, &["rsc-key", "other", "customer", "blocked"]),
+                20 => add_with(number, &["customer", "blocked", "rsc-only-group", "another"]),
+                _ => String::new(),
+            };
+            add_with(number, &["customer", "other", "customer", "blocked", "rsc-only-group", "g"]);
+        }
+        let deleted = add_with(BACKLOG, &["customer", "blocked"]);
+        add_with(OTHER + BACKLOG, &["customer", "other"]);
+        // With `max_deliveries`, a read does not count as an attempt.
+        redis.exec(&["XREADGROUP", "GROUP", "g", "former", "STREAMS", "orders:0", ">"]);
+        redis.exec(&["XDEL", "orders:0", &deleted]);
+
+        let sent_bytes = || redis.info("stats").unwrap()["total_net_output_bytes"].parse::<usize>().unwrap();
+        let sent_before = sent_bytes();
+        let blocker = Blocker::default();
+        let builder =
+            consumer_builder(&daemon, &redis, &log, "a").key_field("customer").max_deliveries(1_000);
+        let _consumer = builder.read_ahead(8).start(blocker.handler()).await.unwrap();
+        blocker.handled.wait_for_messages(11).await;
+        assert!(sent_bytes() - sent_before < 200 * payload.len());
+
+        blocker.unblock();
+        wait_until_acked(&redis, 1).await;
+        assert!(blocker.handled.numbers()[11..].iter().copied().eq(0..BACKLOG));
+    }
 }

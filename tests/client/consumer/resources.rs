@@ -106,7 +106,7 @@ async fn takeover_copes_with_deleted_messages_and_slow_housekeeping() {
     assert_eq!(pending_entries(&redis, 0).await, []);
 }
 
-mod paired {
+mod long {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -132,30 +132,31 @@ mod paired {
         })
         .await;
     }
-}
 
-mod exclusive {
-    use rsc_client::consumer::Consumer;
-    use rsc_testkit::{Daemon, RedisServer, Stream, wait_until};
+    mod exclusive {
+        use rsc_client::consumer::Consumer;
+        use rsc_testkit::{Daemon, RedisServer, Stream, wait_until};
 
-    use crate::support::{EventLog, ms, recording_handler, wait_for_heartbeats};
+        use crate::support::{EventLog, ms, recording_handler, wait_for_heartbeats};
 
-    /// With the longest names, the progress of 2,000 shards alone would exceed the limit of a request body.
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn heartbeats_stay_small_with_many_shards_and_long_names() {
-        const SHARDS: u32 = 2_000;
-        let redis = RedisServer::start();
-        let daemon = Daemon::redis(&redis).long_lease().start();
-        let name = "s".repeat(500);
-        Stream::create(&daemon.api(), &name, SHARDS, &["g"]).await;
-        let builder =
-            Consumer::builder().coordinator(daemon.url()).redis(redis.url()).stream(&name).group("g");
-        let builder = builder.command_timeout(ms(30_000));
-        let consumer = builder.start(recording_handler(&EventLog::default())).await.unwrap();
+        /// With the longest names, the progress of 2,000 shards alone would exceed the limit of a request body.
+        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+        async fn heartbeats_stay_small_with_many_shards_and_long_names() {
+            const SHARDS: u32 = 2_000;
+            let redis = RedisServer::start();
+            let daemon = Daemon::redis(&redis).long_lease().start();
+            let name = "s".repeat(500);
+            Stream::create(&daemon.api(), &name, SHARDS, &["g"]).await;
+            let builder =
+                Consumer::builder().coordinator(daemon.url()).redis(redis.url()).stream(&name).group("g");
+            let builder = builder.command_timeout(ms(30_000));
+            let consumer = builder.start(recording_handler(&EventLog::default())).await.unwrap();
 
-        wait_until("all shards are owned", async || consumer.owned_shards().len() == SHARDS as usize).await;
-        wait_for_heartbeats(&consumer, 2).await;
+            wait_until("all shards are owned", async || consumer.owned_shards().len() == SHARDS as usize)
+                .await;
+            wait_for_heartbeats(&consumer, 2).await;
 
-        assert!(!consumer.stop().await.unconfirmed);
+            assert!(!consumer.stop().await.unconfirmed);
+        }
     }
 }

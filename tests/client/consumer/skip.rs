@@ -165,26 +165,6 @@ async fn skips_all_messages_with_one_error_and_no_others() {
     assert!(dead_letters(&redis)[200].ends_with("rsc-key customer-2 number 2"));
 }
 
-/// The long name makes the requests exceed the shard's list.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn waits_for_the_result_of_a_thousand_skips() {
-    let (redis, daemon, _stream, log) = setup(1).await;
-    let keys: Vec<String> = (0..1_000).map(|number| format!("customer-{number}")).collect();
-    add_keyed(&redis, keys.iter().map(String::as_str)).await;
-    let builder = consumer_builder(&daemon, &redis, &log, "a").retry_delay(HOUR).max_retry_delay(HOUR);
-    let _consumer = builder.start(|_: Message| std::future::ready(Err::<(), _>("down"))).await.unwrap();
-    wait_for_plan(&daemon, "--error down", 1_000).await;
-
-    let body = json!({"error": "down", "requestedBy": "x".repeat(80)});
-    let response: SkipResponse =
-        daemon.api().post("/coord/v1/streams/orders/groups/g/skip", &body).await.parse();
-    let done = response
-        .messages
-        .iter()
-        .filter(|message| message.is_acknowledged && message.dead_letter_id.is_some());
-    assert_eq!((done.count(), dead_letters(&redis).len()), (1_000, 1_000));
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn skip_of_a_call_that_succeeds_leaves_no_dead_letter() {
     let (redis, daemon, _stream, log) = setup(1).await;
@@ -311,4 +291,28 @@ async fn seek_replays_a_skipped_message_which_can_be_skipped_again() {
     skip(&daemon, &ids[0]).await.success();
     wait_until_acked(&redis, 1).await;
     assert_eq!(log.numbers().last(), Some(&1));
+}
+
+mod long {
+    use super::*;
+
+    /// The long name makes the requests exceed the shard's list.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn waits_for_the_result_of_a_thousand_skips() {
+        let (redis, daemon, _stream, log) = setup(1).await;
+        let keys: Vec<String> = (0..1_000).map(|number| format!("customer-{number}")).collect();
+        add_keyed(&redis, keys.iter().map(String::as_str)).await;
+        let builder = consumer_builder(&daemon, &redis, &log, "a").retry_delay(HOUR).max_retry_delay(HOUR);
+        let _consumer = builder.start(|_: Message| std::future::ready(Err::<(), _>("down"))).await.unwrap();
+        wait_for_plan(&daemon, "--error down", 1_000).await;
+
+        let body = json!({"error": "down", "requestedBy": "x".repeat(80)});
+        let response: SkipResponse =
+            daemon.api().post("/coord/v1/streams/orders/groups/g/skip", &body).await.parse();
+        let done = response
+            .messages
+            .iter()
+            .filter(|message| message.is_acknowledged && message.dead_letter_id.is_some());
+        assert_eq!((done.count(), dead_letters(&redis).len()), (1_000, 1_000));
+    }
 }

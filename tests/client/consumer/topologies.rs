@@ -100,84 +100,6 @@ async fn follows_slot_migration() {
     drop(cluster);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn watches_every_cluster_shard_until_a_node_refuses_a_connection() {
-    const SHARDS: u32 = 72;
-    let cluster = RedisCluster::start();
-    let daemon = Daemon::builder(&["--redis-mode", "cluster"])
-        .set("redis", "urls", &cluster.urls().join(","))
-        .long_lease()
-        .start();
-    let _stream = Stream::create(&daemon.api(), "orders", SHARDS, &["g"]).await;
-    let redis =
-        ConnectionSettings { mode: RedisMode::Cluster, urls: cluster.urls(), ..ConnectionSettings::new("") };
-    let consumer = start(consumer(&daemon, redis), &EventLog::default()).await;
-    let watchers = |node| cluster.command::<String>(node, &["CLIENT", "LIST"]).matches(" cmd=xread ").count();
-    wait_until("every shard is watched", async || {
-        cluster.masters().into_iter().map(watchers).sum::<usize>() == SHARDS as usize
-    })
-    .await;
-    assert_eq!(consumer.member_health().polling, None);
-
-    // Once the node is full, only a connection that is already open can send commands.
-    let node = cluster.masters().into_iter().max_by_key(|node| watchers(*node)).unwrap();
-    let mut admin = cluster.node(node).connection().await;
-    let mut send = async |arguments: &[&str]| {
-        redis::cmd(arguments[0]).arg(&arguments[1..]).query_async::<redis::Value>(&mut admin).await.unwrap()
-    };
-    send(&["CONFIG", "SET", "maxclients", "1"]).await;
-    let clients: String = redis::from_redis_value(send(&["CLIENT", "LIST"]).await).unwrap();
-    for watcher in clients.lines().filter(|line| line.contains(" cmd=xread ")).take(2) {
-        let id = watcher.split(' ').find_map(|field| field.strip_prefix("id=")).unwrap();
-        send(&["CLIENT", "KILL", "ID", id]).await;
-    }
-    wait_until("the health report names maxclients", async || {
-        consumer.member_health().polling.is_some_and(|polling| polling.contains("maxclients"))
-    })
-    .await;
-    send(&["CONFIG", "SET", "maxclients", "1000"]).await;
-    wait_until("the consumer has closed connections", async || watchers(node) <= 14).await;
-}
-
-/// A frozen master closes no connection, so only a timeout can end the wait for its messages.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn idle_shard_notices_its_frozen_master_after_its_neighbors_have_left() {
-    const SHARDS: u32 = 48;
-    const LEASE_MS: u64 = 4_000;
-    let cluster = RedisCluster::start();
-    let daemon = Daemon::builder(&["--redis-mode", "cluster"])
-        .set("redis", "urls", &cluster.urls().join(","))
-        .lease(LEASE_MS, 60_000)
-        .start();
-    let _stream = Stream::create(&daemon.api(), "orders", SHARDS, &["g"]).await;
-    // The group's metadata stays available, so the consumer keeps its lease.
-    let frozen = cluster.masters().into_iter().find(|node| *node != cluster.master_of("{orders:g}")).unwrap();
-    let is_on_frozen = |shard: &u32| cluster.master_of(&shard_key("orders", *shard)) == frozen;
-    let mut neighbors: Vec<u32> = (0..SHARDS).filter(is_on_frozen).collect();
-    let key = shard_key("orders", neighbors.remove(neighbors.len() / 2));
-    let slot = cluster.slot_of(&key);
-    let redis =
-        ConnectionSettings { mode: RedisMode::Cluster, urls: cluster.urls(), ..ConnectionSettings::new("") };
-    let log = EventLog::default();
-    let consumer = start(consumer(&daemon, redis), &log).await;
-    wait_until("the consumer has all shards", async || consumer.owned_shards().len() == SHARDS as usize)
-        .await;
-    // A wait for messages lasts longer the longer its shard has been idle.
-    tokio::time::sleep(ms(4 * LEASE_MS + 1_000)).await;
-
-    let pause = serde_json::json!({"shards": neighbors, "requestedBy": "test"});
-    daemon.api().post("/coord/v1/streams/orders/groups/g/pause", &pause).await.success();
-    let remaining = SHARDS as usize - neighbors.len();
-    wait_until("the neighbors have left", async || consumer.owned_shards().len() == remaining).await;
-    cluster.pause(frozen);
-    let successor = cluster.wait_for_failover(slot, frozen);
-    cluster.command::<String>(successor, &["XADD", &key, "*", "number", "0"]);
-    let added_at = std::time::Instant::now();
-
-    wait_for_all(&log, 0..1).await;
-    assert!(added_at.elapsed() < ms(2 * LEASE_MS), "waited {:?}", added_at.elapsed());
-}
-
 /// Makes Redis reject every blocking read, as one that keeps the shards in different slots does.
 #[derive(Clone)]
 struct BreakBlockingReads;
@@ -204,4 +126,98 @@ async fn consumer_and_doctor_report_rejected_blocking_reads() {
     })
     .await;
     Tool::at(&proxy.redis_url()).doctor().await.expect("commands.consumers", "warning", "must poll");
+}
+
+mod long {
+    use super::*;
+
+    /// A frozen master closes no connection, so only a timeout can end the wait for its messages.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn idle_shard_notices_its_frozen_master_after_its_neighbors_have_left() {
+        const SHARDS: u32 = 48;
+        const LEASE_MS: u64 = 4_000;
+        let cluster = RedisCluster::start();
+        let daemon = Daemon::builder(&["--redis-mode", "cluster"])
+            .set("redis", "urls", &cluster.urls().join(","))
+            .lease(LEASE_MS, 60_000)
+            .start();
+        let _stream = Stream::create(&daemon.api(), "orders", SHARDS, &["g"]).await;
+        // The group's metadata stays available, so the consumer keeps its lease.
+        let frozen =
+            cluster.masters().into_iter().find(|node| *node != cluster.master_of("{orders:g}")).unwrap();
+        let is_on_frozen = |shard: &u32| cluster.master_of(&shard_key("orders", *shard)) == frozen;
+        let mut neighbors: Vec<u32> = (0..SHARDS).filter(is_on_frozen).collect();
+        let key = shard_key("orders", neighbors.remove(neighbors.len() / 2));
+        let slot = cluster.slot_of(&key);
+        let redis = ConnectionSettings {
+            mode: RedisMode::Cluster,
+            urls: cluster.urls(),
+            ..ConnectionSettings::new("")
+        };
+        let log = EventLog::default();
+        let consumer = start(consumer(&daemon, redis), &log).await;
+        wait_until("the consumer has all shards", async || consumer.owned_shards().len() == SHARDS as usize)
+            .await;
+        // A wait for messages lasts longer the longer its shard has been idle.
+        tokio::time::sleep(ms(4 * LEASE_MS + 1_000)).await;
+
+        let pause = serde_json::json!({"shards": neighbors, "requestedBy": "test"});
+        daemon.api().post("/coord/v1/streams/orders/groups/g/pause", &pause).await.success();
+        let remaining = SHARDS as usize - neighbors.len();
+        wait_until("the neighbors have left", async || consumer.owned_shards().len() == remaining).await;
+        cluster.pause(frozen);
+        let successor = cluster.wait_for_failover(slot, frozen);
+        cluster.command::<String>(successor, &["XADD", &key, "*", "number", "0"]);
+        let added_at = std::time::Instant::now();
+
+        wait_for_all(&log, 0..1).await;
+        assert!(added_at.elapsed() < ms(2 * LEASE_MS), "waited {:?}", added_at.elapsed());
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn watches_every_cluster_shard_until_a_node_refuses_a_connection() {
+        const SHARDS: u32 = 72;
+        let cluster = RedisCluster::start();
+        let daemon = Daemon::builder(&["--redis-mode", "cluster"])
+            .set("redis", "urls", &cluster.urls().join(","))
+            .long_lease()
+            .start();
+        let _stream = Stream::create(&daemon.api(), "orders", SHARDS, &["g"]).await;
+        let redis = ConnectionSettings {
+            mode: RedisMode::Cluster,
+            urls: cluster.urls(),
+            ..ConnectionSettings::new("")
+        };
+        let consumer = start(consumer(&daemon, redis), &EventLog::default()).await;
+        let watchers =
+            |node| cluster.command::<String>(node, &["CLIENT", "LIST"]).matches(" cmd=xread ").count();
+        wait_until("every shard is watched", async || {
+            cluster.masters().into_iter().map(watchers).sum::<usize>() == SHARDS as usize
+        })
+        .await;
+        assert_eq!(consumer.member_health().polling, None);
+
+        // Once the node is full, only a connection that is already open can send commands.
+        let node = cluster.masters().into_iter().max_by_key(|node| watchers(*node)).unwrap();
+        let mut admin = cluster.node(node).connection().await;
+        let mut send = async |arguments: &[&str]| {
+            redis::cmd(arguments[0])
+                .arg(&arguments[1..])
+                .query_async::<redis::Value>(&mut admin)
+                .await
+                .unwrap()
+        };
+        send(&["CONFIG", "SET", "maxclients", "1"]).await;
+        let clients: String = redis::from_redis_value(send(&["CLIENT", "LIST"]).await).unwrap();
+        for watcher in clients.lines().filter(|line| line.contains(" cmd=xread ")).take(2) {
+            let id = watcher.split(' ').find_map(|field| field.strip_prefix("id=")).unwrap();
+            send(&["CLIENT", "KILL", "ID", id]).await;
+        }
+        wait_until("the health report names maxclients", async || {
+            consumer.member_health().polling.is_some_and(|polling| polling.contains("maxclients"))
+        })
+        .await;
+        send(&["CONFIG", "SET", "maxclients", "1000"]).await;
+        wait_until("the consumer has closed connections", async || watchers(node) <= 14).await;
+    }
 }

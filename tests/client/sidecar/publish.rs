@@ -145,24 +145,6 @@ async fn starts_a_producer_only_for_a_stream_that_exists() {
     assert_eq!((response.status, &response.json()[0]["retryable"]), (503, &json!(true)));
 }
 
-#[tokio::test]
-async fn replaces_unused_producers_beyond_the_limit() {
-    const LIMIT: usize = 64;
-    let fixture = Fixture::new(1).await;
-    let (_process, address) = start(&fixture, &["--status-listen", "127.0.0.1:0"]).await;
-    for number in 0..LIMIT + 3 {
-        Stream::create(&fixture.daemon.api(), &format!("s{number}"), 1, &["g"]).await;
-        let mut connection = RawConnection::open(&address).await;
-        assert_eq!(connection.request("POST", &format!("/publish/s{number}"), "[]").await.status, 200);
-    }
-    let status = fixture.address("status on http://").await;
-    wait_until("three producers have closed", async || open_producers(&status).await == LIMIT).await;
-    // A slow response makes a producer probe Redis, on a second connection.
-    let is_shared = async || fixture.redis.client_ports("rsc-sidecar").await.len() <= 2;
-    wait_until("the producers share their connections", is_shared).await;
-    assert_eq!(post_to(&address, "s0", JSON, &format!("[{MESSAGE}]")).await.status, 200);
-}
-
 /// Counts the sidecar's producers. The gauges of a closed one have no value.
 async fn open_producers(status: &str) -> usize {
     let metrics = RawConnection::open(status).await.request("GET", "/metrics", "").await.body;
@@ -284,23 +266,6 @@ async fn limits_the_memory_of_one_request_and_of_all() {
 }
 
 #[tokio::test]
-async fn idle_connections_cannot_take_every_slot() {
-    let fixture = Fixture::new(1).await;
-    let (_process, address) = start(&fixture, &[]).await;
-    let mut connections = Vec::new();
-    let mut kept = 0;
-    for _ in 0..800 {
-        let mut connection = RawConnection::open(&address).await;
-        let response = connection.request("POST", "/publish/orders", "[]").await;
-        if response.header("connection") != "close" {
-            kept += 1;
-            connections.push(connection);
-        }
-    }
-    assert!((500..=512).contains(&kept), "{kept}");
-}
-
-#[tokio::test]
 async fn signal_finishes_running_requests() {
     let fixture = Fixture::new(1).await;
     let (mut process, publish) = start(&fixture, &["--status-listen", "127.0.0.1:0"]).await;
@@ -317,4 +282,43 @@ async fn signal_finishes_running_requests() {
     assert_eq!(running.read_response(false).await.status, 200);
     assert_eq!(process.wait().await.status.code(), Some(0), "{}", fixture.stderr());
     assert_eq!(length(&fixture).await, 2);
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test]
+    async fn replaces_unused_producers_beyond_the_limit() {
+        const LIMIT: usize = 64;
+        let fixture = Fixture::new(1).await;
+        let (_process, address) = start(&fixture, &["--status-listen", "127.0.0.1:0"]).await;
+        for number in 0..LIMIT + 3 {
+            Stream::create(&fixture.daemon.api(), &format!("s{number}"), 1, &["g"]).await;
+            let mut connection = RawConnection::open(&address).await;
+            assert_eq!(connection.request("POST", &format!("/publish/s{number}"), "[]").await.status, 200);
+        }
+        let status = fixture.address("status on http://").await;
+        wait_until("three producers have closed", async || open_producers(&status).await == LIMIT).await;
+        // A slow response makes a producer probe Redis, on a second connection.
+        let is_shared = async || fixture.redis.client_ports("rsc-sidecar").await.len() <= 2;
+        wait_until("the producers share their connections", is_shared).await;
+        assert_eq!(post_to(&address, "s0", JSON, &format!("[{MESSAGE}]")).await.status, 200);
+    }
+
+    #[tokio::test]
+    async fn idle_connections_cannot_take_every_slot() {
+        let fixture = Fixture::new(1).await;
+        let (_process, address) = start(&fixture, &[]).await;
+        let mut connections = Vec::new();
+        let mut kept = 0;
+        for _ in 0..800 {
+            let mut connection = RawConnection::open(&address).await;
+            let response = connection.request("POST", "/publish/orders", "[]").await;
+            if response.header("connection") != "close" {
+                kept += 1;
+                connections.push(connection);
+            }
+        }
+        assert!((500..=512).contains(&kept), "{kept}");
+    }
 }

@@ -43,7 +43,25 @@ async fn closes_connections_with_an_unfinished_head() {
     assert_eq!(idle.request("GET", "/livez", "").await.status, 200);
 }
 
-mod paired {
+#[tokio::test]
+async fn makes_room_for_new_connections() {
+    let daemon = Daemon::memory().long_lease().set("server", "max-connections", "32").start();
+    let mut member = member(&daemon).await;
+    let _stalled = stall(&daemon, 200, b"G").await;
+    let open = timeout(Duration::from_secs(5), daemon.api().metric("rsc_http_connections")).await;
+    assert!(open.unwrap() <= 32.0);
+    assert_eq!(member.request("GET", "/livez", "").await.status, 200);
+}
+
+#[tokio::test]
+async fn rejects_large_login_before_its_body() {
+    let daemon = Daemon::memory().start();
+    let mut raw = RawConnection::open(daemon.address()).await;
+    raw.send(b"POST /coord/v1/auth/login HTTP/1.1\r\nhost: a\r\ncontent-length: 1048576\r\n\r\n").await;
+    assert_eq!(raw.read_response(false).await.status, 413);
+}
+
+mod long {
     use super::*;
 
     #[tokio::test]
@@ -69,31 +87,17 @@ mod paired {
     }
 }
 
-#[tokio::test]
-async fn makes_room_for_new_connections() {
-    let daemon = Daemon::memory().long_lease().set("server", "max-connections", "32").start();
-    let mut member = member(&daemon).await;
-    let _stalled = stall(&daemon, 200, b"G").await;
-    let open = timeout(Duration::from_secs(5), daemon.api().metric("rsc_http_connections")).await;
-    assert!(open.unwrap() <= 32.0);
-    assert_eq!(member.request("GET", "/livez", "").await.status, 200);
-}
+mod exclusive {
+    use super::*;
 
-#[tokio::test]
-async fn rejects_large_login_before_its_body() {
-    let daemon = Daemon::memory().start();
-    let mut raw = RawConnection::open(daemon.address()).await;
-    raw.send(b"POST /coord/v1/auth/login HTTP/1.1\r\nhost: a\r\ncontent-length: 1048576\r\n\r\n").await;
-    assert_eq!(raw.read_response(false).await.status, 413);
-}
-
-#[tokio::test]
-async fn serves_long_pipelines() {
-    let daemon = Daemon::memory().start();
-    let mut raw = RawConnection::open(daemon.address()).await;
-    let request = "GET /coord/v1/monitoring/session HTTP/1.1\r\nhost: localhost\r\n\r\n";
-    raw.send(request.repeat(1_000).as_bytes()).await;
-    for _ in 0..1_000 {
-        assert_eq!(raw.read_response(false).await.status, 200);
+    #[tokio::test]
+    async fn serves_long_pipelines() {
+        let daemon = Daemon::memory().start();
+        let mut raw = RawConnection::open(daemon.address()).await;
+        let request = "GET /coord/v1/monitoring/session HTTP/1.1\r\nhost: localhost\r\n\r\n";
+        raw.send(request.repeat(1_000).as_bytes()).await;
+        for _ in 0..1_000 {
+            assert_eq!(raw.read_response(false).await.status, 200);
+        }
     }
 }

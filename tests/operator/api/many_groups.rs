@@ -301,32 +301,10 @@ async fn top_reads_only_the_groups_that_most_need_attention() {
 
     // All groups together have about 60 KB.
     let top = async || drop(api.get(&format!("{GROUPS}?top=2")).await.success());
-    let bytes = cost(&redis, async || {}, top).await;
-    assert!(bytes < 10_000, "{bytes}");
+    // On a slow machine, the first lag samples of 50 new groups can overlap with many requests.
+    wait_until("a request costs under 10 KB", async || cost(&redis, async || {}, &top).await < 10_000).await;
     for query in ["top=0", "top=2&limit=2", "prefer=g"] {
         api.get(&format!("{GROUPS}?{query}")).await.expect_error(ErrorCode::InvalidRequest);
-    }
-}
-
-mod paired {
-    use super::*;
-
-    #[tokio::test]
-    async fn lists_are_complete_and_health_and_pages_are_cheap() {
-        let redis = RedisServer::start();
-        let daemon = start_quiet(&redis, "30s");
-        let api = daemon.api();
-        create_groups(&api, 21).await;
-        assert_eq!(api.get(GROUPS).await.parse::<GroupList>().groups.len(), 1_050);
-        let listed =
-            Cli::for_daemon(&daemon).run(&["groups", "--output", "json"]).await.expect_success().json();
-        assert_eq!((listed["groups"].as_array().unwrap().len(), listed.get("next")), (1_050, None));
-
-        // The index alone has 50 KB, and the metadata ten times as much.
-        let health = async || assert_eq!(api.get(HEALTH).await.success()["groupCount"], 1_050);
-        let page = async || drop(api.get(&format!("{GROUPS}?limit=2&after=s10:g10")).await.success());
-        let costs = [cost(&redis, async || {}, health).await, cost(&redis, async || {}, page).await];
-        assert!(costs.iter().all(|bytes| *bytes < 25_000), "{costs:?}");
     }
 }
 
@@ -367,4 +345,26 @@ async fn damaged_group_among_many_degrades_health_and_keeps_its_series() {
     redis.kill();
     let health = api.get(HEALTH).await.success();
     assert_eq!((&health["status"], &health["groupCount"]), (&json!("DEGRADED"), &json!(null)));
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test]
+    async fn lists_are_complete_and_health_and_pages_are_cheap() {
+        let redis = RedisServer::start();
+        let daemon = start_quiet(&redis, "30s");
+        let api = daemon.api();
+        create_groups(&api, 21).await;
+        assert_eq!(api.get(GROUPS).await.parse::<GroupList>().groups.len(), 1_050);
+        let listed =
+            Cli::for_daemon(&daemon).run(&["groups", "--output", "json"]).await.expect_success().json();
+        assert_eq!((listed["groups"].as_array().unwrap().len(), listed.get("next")), (1_050, None));
+
+        // The index alone has 50 KB, and the metadata ten times as much.
+        let health = async || assert_eq!(api.get(HEALTH).await.success()["groupCount"], 1_050);
+        let page = async || drop(api.get(&format!("{GROUPS}?limit=2&after=s10:g10")).await.success());
+        let costs = [cost(&redis, async || {}, health).await, cost(&redis, async || {}, page).await];
+        assert!(costs.iter().all(|bytes| *bytes < 25_000), "{costs:?}");
+    }
 }

@@ -56,51 +56,6 @@ async fn delete_with_lost_reply_is_in_doubt() {
 }
 
 #[tokio::test]
-async fn create_times_out_and_completes_after_redis_resumes() {
-    let redis = RedisServer::start();
-    let proxy = Proxy::start(redis.port());
-    let daemon = Daemon::builder(&["--redis-url", &proxy.redis_url()]).start();
-    let api = daemon.api();
-    let group = GroupKey::new("orders", "orders").unwrap();
-    let mut held = proxy.delay_next(WRITES);
-    let started = Instant::now();
-    let request = json!({"initialShardCount": 12, "requestedBy": "anna"});
-    let (response, ()) = tokio::join!(api.post("/coord/v1/streams/orders", &request), async {
-        held.reached().await;
-        redis.pause();
-        held.release();
-    });
-    assert!(started.elapsed() < RESPONSE_DEADLINE, "{:?}", started.elapsed());
-    let message = response.expect_error(ErrorCode::RedisUnavailable);
-    assert!(message.contains("group orders:orders may have been created"), "{message}");
-    let entry = newest_audit(&api).await;
-    assert_eq!((entry.action.as_str(), entry.outcome), ("create_stream", AuditOutcome::Unknown));
-    redis.resume();
-    wait_until("the group exists", async || api.get(&group_path(&group)).await.status.is_success()).await;
-
-    // The other mutations time out too.
-    redis.pause();
-    let path = group_path(&group);
-    let member = format!("{path}/members/m1");
-    let (scale, reason) = (
-        json!({"targetShardCount": 13, "requestedBy": "anna", "reason": "more"}),
-        json!({"requestedBy": "anna", "reason": "over"}),
-    );
-    let started = Instant::now();
-    let responses = tokio::join!(
-        api.post("/coord/v1/streams/orders/scale", &scale),
-        api.post("/coord/v1/streams/other", &request),
-        api.delete(&member, &reason),
-        api.delete(&path, &reason),
-    );
-    assert!(started.elapsed() < RESPONSE_DEADLINE, "{:?}", started.elapsed());
-    for response in [responses.0, responses.1, responses.2, responses.3] {
-        response.expect_error(ErrorCode::RedisUnavailable);
-    }
-    redis.resume();
-}
-
-#[tokio::test]
 async fn missing_shard_permission_degrades_health_until_granted() {
     let redis = RedisServer::start();
     let run = async |args: &[&str]| {
@@ -155,4 +110,53 @@ async fn health_reports_cluster_down() {
         !health_reason(&api).await.contains("slots of the cluster have no master")
     })
     .await;
+}
+
+mod paired {
+    use super::*;
+
+    #[tokio::test]
+    async fn create_times_out_and_completes_after_redis_resumes() {
+        let redis = RedisServer::start();
+        let proxy = Proxy::start(redis.port());
+        let daemon = Daemon::builder(&["--redis-url", &proxy.redis_url()]).start();
+        let api = daemon.api();
+        let group = GroupKey::new("orders", "orders").unwrap();
+        let mut held = proxy.delay_next(WRITES);
+        let started = Instant::now();
+        let request = json!({"initialShardCount": 12, "requestedBy": "anna"});
+        let (response, ()) = tokio::join!(api.post("/coord/v1/streams/orders", &request), async {
+            held.reached().await;
+            redis.pause();
+            held.release();
+        });
+        assert!(started.elapsed() < RESPONSE_DEADLINE, "{:?}", started.elapsed());
+        let message = response.expect_error(ErrorCode::RedisUnavailable);
+        assert!(message.contains("group orders:orders may have been created"), "{message}");
+        let entry = newest_audit(&api).await;
+        assert_eq!((entry.action.as_str(), entry.outcome), ("create_stream", AuditOutcome::Unknown));
+        redis.resume();
+        wait_until("the group exists", async || api.get(&group_path(&group)).await.status.is_success()).await;
+
+        // The other mutations time out too.
+        redis.pause();
+        let path = group_path(&group);
+        let member = format!("{path}/members/m1");
+        let (scale, reason) = (
+            json!({"targetShardCount": 13, "requestedBy": "anna", "reason": "more"}),
+            json!({"requestedBy": "anna", "reason": "over"}),
+        );
+        let started = Instant::now();
+        let responses = tokio::join!(
+            api.post("/coord/v1/streams/orders/scale", &scale),
+            api.post("/coord/v1/streams/other", &request),
+            api.delete(&member, &reason),
+            api.delete(&path, &reason),
+        );
+        assert!(started.elapsed() < RESPONSE_DEADLINE, "{:?}", started.elapsed());
+        for response in [responses.0, responses.1, responses.2, responses.3] {
+            response.expect_error(ErrorCode::RedisUnavailable);
+        }
+        redis.resume();
+    }
 }

@@ -30,79 +30,11 @@ fn kinds(group: &GroupProblems) -> Vec<(ProblemKind, Vec<u32>)> {
     group.problems.iter().map(|problem| (problem.kind, problem.shards.iter().collect())).collect()
 }
 
-#[tokio::test]
-async fn says_which_groups_will_wait_and_why() {
-    let redis = RedisServer::start();
-    let daemon = start(&redis);
-    let api = daemon.api();
-    let cli = Cli::for_daemon(&daemon);
-    let stream = Stream::create(&api, "orders", 4, &["busy", "idle"]).await;
-    run(&cli, "pause orders busy --shard 0 --reason r").await;
-    heartbeat_until_stable(&api, stream.group(), &mut [Member::new(&api, stream.group(), "m")]).await;
-    let waits = async |count| {
-        let warnings = stream.plan(count).await.warnings;
-        Vec::from_iter(warnings.into_iter().filter(|warning| warning.contains("will wait")))
-    };
-    assert_eq!(waits(8).await, [""; 0]);
-
-    publish(&redis, 0, 3);
-    publish(&redis, 1, 3);
-    publish(&redis, 2, 1);
-    deliver(&redis, "busy", 2);
-    let expected = [(ProblemKind::Stalled, vec![1, 2]), (ProblemKind::Paused, vec![0])];
-    wait_until("the stuck shards are recognized", async || {
-        // Later messages overtake the first one of shard 2.
-        let id = publish(&redis, 2, 1);
-        deliver(&redis, "busy", 2);
-        redis.exec(&["XACK", "orders:2", "busy", &id]);
-        kinds(&stream.plan(8).await.group_problems[0]) == expected
-    })
-    .await;
-    assert_eq!(kinds(&stream.plan(8).await.group_problems[1]), [(ProblemKind::NoConsumer, vec![0, 1, 2])]);
-    let [busy, idle] = waits(8).await.try_into().unwrap();
-    assert!(
-        busy.contains("only their keys wait") && idle.ends_with("the whole group waits"),
-        "{busy}\n{idle}"
-    );
-    for _ in 0..20 {
-        publish(&redis, 3, 10_000);
-    }
-    assert!(waits(8).await[0].contains("the whole group waits while these have more than"));
-    assert_eq!(waits(4).await, [""; 0], "the count does not change");
-
-    let planned = run(&cli, "scale orders 8 --reason r --dry-run").await;
-    for part in
-        ["group \"busy\" will wait", "orders/busy: PAUSED: Paused\n  Shard 0", "orders/idle: NO_CONSUMER"]
-    {
-        assert!(planned.contains(part), "{planned}");
-    }
-    assert!(!planned.contains("all live members keep key order"), "{planned}");
-    assert!(run(&cli, "scale orders 8 --reason r").await.contains("group \"busy\" will wait"));
-}
-
 /// Stores the report of shard 0, and returns the exit code of a resize's dry run.
 async fn plan_with_report(redis: &RedisServer, cli: &Cli, mut report: serde_json::Value) -> i32 {
     report["memberId"] = json!("m");
     redis.exec(&["HSET", "orders:{orders:0}:g:mailbox", "report", &report.to_string()]);
     cli.run(&["scale", "orders", "8", "--dry-run"]).await.code
-}
-
-#[tokio::test]
-async fn refuses_a_resize_if_more_keys_are_blocked_than_can_be_held() {
-    let redis = RedisServer::start();
-    let daemon = Daemon::redis(&redis).start();
-    let cli = Cli::for_daemon(&daemon);
-    let stream = Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
-    for _ in 0..21 {
-        publish(&redis, 0, 10_000);
-        deliver(&redis, "g", 0);
-    }
-    for (held_keys, code) in [(1, 0), (0, 4)] {
-        let report = json!({"blockedKeys": 200_001, "heldKeys": held_keys});
-        assert_eq!(plan_with_report(&redis, &cli, report).await, code);
-    }
-    let accepted = stream.scale_with(8, &json!({})).await;
-    assert!(accepted.warnings.concat().contains("200001 blocked keys"), "{accepted:?}");
 }
 
 #[tokio::test]
@@ -176,4 +108,83 @@ async fn blocked_rollback_accepts_the_commands_that_unblock_it() {
     run(&cli, "seek orders g --to latest --shard 3 --reason r").await;
     stream.wait_for(&id, MigrationState::RolledBack).await;
     assert!(!redis.exists("orders:3"));
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test]
+    async fn refuses_a_resize_if_more_keys_are_blocked_than_can_be_held() {
+        let redis = RedisServer::start();
+        let daemon = Daemon::redis(&redis).start();
+        let cli = Cli::for_daemon(&daemon);
+        let stream = Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
+        for _ in 0..21 {
+            publish(&redis, 0, 10_000);
+            deliver(&redis, "g", 0);
+        }
+        for (held_keys, code) in [(1, 0), (0, 4)] {
+            let report = json!({"blockedKeys": 200_001, "heldKeys": held_keys});
+            assert_eq!(plan_with_report(&redis, &cli, report).await, code);
+        }
+        let accepted = stream.scale_with(8, &json!({})).await;
+        assert!(accepted.warnings.concat().contains("200001 blocked keys"), "{accepted:?}");
+    }
+}
+
+mod paired {
+    use super::*;
+
+    #[tokio::test]
+    async fn says_which_groups_will_wait_and_why() {
+        let redis = RedisServer::start();
+        let daemon = start(&redis);
+        let api = daemon.api();
+        let cli = Cli::for_daemon(&daemon);
+        let stream = Stream::create(&api, "orders", 4, &["busy", "idle"]).await;
+        run(&cli, "pause orders busy --shard 0 --reason r").await;
+        heartbeat_until_stable(&api, stream.group(), &mut [Member::new(&api, stream.group(), "m")]).await;
+        let waits = async |count| {
+            let warnings = stream.plan(count).await.warnings;
+            Vec::from_iter(warnings.into_iter().filter(|warning| warning.contains("will wait")))
+        };
+        assert_eq!(waits(8).await, [""; 0]);
+
+        publish(&redis, 0, 3);
+        publish(&redis, 1, 3);
+        publish(&redis, 2, 1);
+        deliver(&redis, "busy", 2);
+        let expected = [(ProblemKind::Stalled, vec![1, 2]), (ProblemKind::Paused, vec![0])];
+        wait_until("the stuck shards are recognized", async || {
+            // Later messages overtake the first one of shard 2.
+            let id = publish(&redis, 2, 1);
+            deliver(&redis, "busy", 2);
+            redis.exec(&["XACK", "orders:2", "busy", &id]);
+            kinds(&stream.plan(8).await.group_problems[0]) == expected
+        })
+        .await;
+        assert_eq!(
+            kinds(&stream.plan(8).await.group_problems[1]),
+            [(ProblemKind::NoConsumer, vec![0, 1, 2])]
+        );
+        let [busy, idle] = waits(8).await.try_into().unwrap();
+        assert!(
+            busy.contains("only their keys wait") && idle.ends_with("the whole group waits"),
+            "{busy}\n{idle}"
+        );
+        for _ in 0..20 {
+            publish(&redis, 3, 10_000);
+        }
+        assert!(waits(8).await[0].contains("the whole group waits while these have more than"));
+        assert_eq!(waits(4).await, [""; 0], "the count does not change");
+
+        let planned = run(&cli, "scale orders 8 --reason r --dry-run").await;
+        for part in
+            ["group \"busy\" will wait", "orders/busy: PAUSED: Paused\n  Shard 0", "orders/idle: NO_CONSUMER"]
+        {
+            assert!(planned.contains(part), "{planned}");
+        }
+        assert!(!planned.contains("all live members keep key order"), "{planned}");
+        assert!(run(&cli, "scale orders 8 --reason r").await.contains("group \"busy\" will wait"));
+    }
 }

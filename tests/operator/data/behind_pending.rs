@@ -117,7 +117,7 @@ async fn keeps_the_newest_message_of_a_key_whose_pending_message_is_large() {
 }
 
 /// These sweep tens of thousands of messages, which keeps a core busy.
-mod paired {
+mod long {
     use super::*;
 
     #[tokio::test]

@@ -199,38 +199,6 @@ async fn redrives_the_dead_letters_that_have_filled_redis() {
 }
 
 #[tokio::test]
-async fn redrive_to_another_full_node_waits_for_retention_and_stops_without_it() {
-    let cluster = RedisCluster::start();
-    let daemon = Daemon::builder(&["--redis-mode", "cluster", "--redis-url", &cluster.urls()[0]]);
-    let daemon = daemon.long_lease().start();
-    Stream::create(&daemon.api(), "orders", 9, &["billing"]).await;
-    let mut shards = (0..9).map(|shard| format!("orders:{shard}"));
-    let shard = shards.find(|key| cluster.master_of(key) != cluster.master_of(DLQ)).unwrap();
-    cluster.node(cluster.master_of(DLQ)).exec(&["EVAL", ADD_LETTERS, "1", DLQ, "10000", &shard]);
-    let node = cluster.node(cluster.master_of(&shard));
-    node.exec(&["CONFIG", "SET", "maxmemory", "1"]);
-    let length = |key: &str| cluster.command_for::<u64>(key, &["XLEN", key]);
-    let cli = Cli::for_daemon(&daemon);
-    let redrive = || cli.run(&["dlq", "redrive", "orders", "billing", "--all"]);
-
-    // Further redrives get no headroom of their own.
-    let (first, second) = tokio::join!(redrive(), redrive());
-    for stopped in [first, second] {
-        assert!(stopped.stderr.contains("Redis is full: the redrive stopped"), "{stopped:?}");
-    }
-    assert!((1..5_000).contains(&length(&shard)), "{}", length(&shard));
-    assert_eq!(length(&shard) + length(DLQ), 10_000);
-
-    let process = wait_until("the rest is redriven", async || {
-        assert!(length(&shard) < 5_000);
-        node.exec(&["XGROUP", "SETID", &shard, "billing", "$"]);
-        length(DLQ) == 0
-    });
-    let (finished, ()) = tokio::join!(redrive(), process);
-    assert_eq!(finished.code, 0, "{finished:?}");
-}
-
-#[tokio::test]
 async fn selects_by_a_key_from_a_field_and_searches_without_the_mutex() {
     let fixture = Fixture::new().await;
     fixture.exec(&format!("XADD {DLQ} 0-1 rsc-stream orders:1 rsc-error e rsc-field-key acme customer acme"));
@@ -293,4 +261,40 @@ async fn touches_only_its_own_entries() {
     fixture.expect("dlq list orders billing --limit 1 --details", 0, &["1 dead letter in", "n=own"]).await;
     fixture.expect("dlq purge orders billing --all --reason r", 0, &["1 dead letter purged"]).await;
     assert_eq!(fixture.length(DLQ), 2);
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test]
+    async fn redrive_to_another_full_node_waits_for_retention_and_stops_without_it() {
+        let cluster = RedisCluster::start();
+        let daemon = Daemon::builder(&["--redis-mode", "cluster", "--redis-url", &cluster.urls()[0]]);
+        let daemon = daemon.long_lease().start();
+        Stream::create(&daemon.api(), "orders", 9, &["billing"]).await;
+        let mut shards = (0..9).map(|shard| format!("orders:{shard}"));
+        let shard = shards.find(|key| cluster.master_of(key) != cluster.master_of(DLQ)).unwrap();
+        cluster.node(cluster.master_of(DLQ)).exec(&["EVAL", ADD_LETTERS, "1", DLQ, "10000", &shard]);
+        let node = cluster.node(cluster.master_of(&shard));
+        node.exec(&["CONFIG", "SET", "maxmemory", "1"]);
+        let length = |key: &str| cluster.command_for::<u64>(key, &["XLEN", key]);
+        let cli = Cli::for_daemon(&daemon);
+        let redrive = || cli.run(&["dlq", "redrive", "orders", "billing", "--all"]);
+
+        // Further redrives get no headroom of their own.
+        let (first, second) = tokio::join!(redrive(), redrive());
+        for stopped in [first, second] {
+            assert!(stopped.stderr.contains("Redis is full: the redrive stopped"), "{stopped:?}");
+        }
+        assert!((1..5_000).contains(&length(&shard)), "{}", length(&shard));
+        assert_eq!(length(&shard) + length(DLQ), 10_000);
+
+        let process = wait_until("the rest is redriven", async || {
+            assert!(length(&shard) < 5_000);
+            node.exec(&["XGROUP", "SETID", &shard, "billing", "$"]);
+            length(DLQ) == 0
+        });
+        let (finished, ()) = tokio::join!(redrive(), process);
+        assert_eq!(finished.code, 0, "{finished:?}");
+    }
 }

@@ -65,33 +65,6 @@ async fn does_not_copy_a_message_above_the_limit() {
     fixture.expect("dlq redrive orders billing --all --reason r", 2, &["1-1 is too large"]).await;
 }
 
-mod paired {
-    use super::*;
-
-    #[tokio::test]
-    #[cfg_attr(not(target_os = "linux"), ignore = "reads /proc")]
-    async fn unread_pages_share_a_memory_limit() {
-        let fixture = Fixture::new().await;
-        // Binary data is cheap to encode, even in a debug build.
-        let script =
-            "for i = 1, 7 do redis.call('XADD', KEYS[1], '*', 'data', string.rep('\\255', 524288)) end";
-        fixture.redis.exec(&["EVAL", script, "1", DLQ]);
-        let before = fixture.peak_memory();
-        let request =
-            format!("GET {} HTTP/1.1\r\nhost: localhost\r\n\r\n", fixture.monitoring("dead-letters"));
-        let mut connections = Vec::new();
-        for _ in 0..80 {
-            let mut connection = TcpStream::connect(fixture.daemon.address()).await.unwrap();
-            connection.write_all(request.as_bytes()).await.unwrap();
-            connections.push(connection);
-        }
-        // Wait until each connection has the start of its response, or was closed to free memory.
-        futures_util::future::join_all(connections.iter_mut().map(|connection| connection.read_u8())).await;
-        let growth = fixture.peak_memory() - before;
-        assert!(growth < 280 * MIB, "{} MiB", growth / MIB);
-    }
-}
-
 #[tokio::test]
 async fn tail_shows_the_epoch_only_in_json() {
     let fixture = Fixture::new().await;
@@ -99,22 +72,6 @@ async fn tail_shows_the_epoch_only_in_json() {
     let text = fixture.rsc("tail orders billing").await.expect_success().stdout;
     assert!(text.ends_with("  data=1\n"), "{text}");
     fixture.expect("tail orders/billing --output json", 0, &["rsc-epoch"]).await;
-}
-
-#[tokio::test]
-async fn tail_keeps_order_when_shards_exceed_their_share_of_memory() {
-    let fixture = Fixture::new().await;
-    fixture.stream.scale(32).await;
-    let script = "for round = 1, 2 do for shard = 0, 31 do \
-        redis.call('XADD', 'orders:' .. shard, round .. '-' .. shard, 'data', \
-            string.rep('x', shard % 20 == 0 and 600000 * round or 1)) end end";
-    fixture.redis.exec(&["EVAL", script, "0"]);
-    let expected: Vec<String> = (0..64).map(|index| format!("{}-{}", index / 32 + 1, index % 32)).collect();
-    for (flags, skipped) in [("--since earliest", 0), ("-n 50", 14)] {
-        let run = fixture.rsc(&format!("tail orders --output json {flags}")).await;
-        let id = |line| serde_json::from_str::<Value>(line).unwrap()["id"].as_str().unwrap().to_owned();
-        assert_eq!(Vec::from_iter(run.stdout.lines().map(id)), expected[skipped..], "{}", run.stderr);
-    }
 }
 
 #[tokio::test]
@@ -189,4 +146,48 @@ async fn outputs_survive_control_characters_and_the_highest_id() {
     }
     fixture.expect(&format!("dlq list orders billing --after {LAST_ID}"), 0, &["no dead letters"]).await;
     fixture.expect("dlq purge orders billing --all --reason r", 0, &["1 dead letter purged"]).await;
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test]
+    #[cfg_attr(not(target_os = "linux"), ignore = "reads /proc")]
+    async fn unread_pages_share_a_memory_limit() {
+        let fixture = Fixture::new().await;
+        // Binary data is cheap to encode, even in a debug build.
+        let script =
+            "for i = 1, 7 do redis.call('XADD', KEYS[1], '*', 'data', string.rep('\\255', 524288)) end";
+        fixture.redis.exec(&["EVAL", script, "1", DLQ]);
+        let before = fixture.peak_memory();
+        let request =
+            format!("GET {} HTTP/1.1\r\nhost: localhost\r\n\r\n", fixture.monitoring("dead-letters"));
+        let mut connections = Vec::new();
+        for _ in 0..80 {
+            let mut connection = TcpStream::connect(fixture.daemon.address()).await.unwrap();
+            connection.write_all(request.as_bytes()).await.unwrap();
+            connections.push(connection);
+        }
+        // Wait until each connection has the start of its response, or was closed to free memory.
+        futures_util::future::join_all(connections.iter_mut().map(|connection| connection.read_u8())).await;
+        let growth = fixture.peak_memory() - before;
+        assert!(growth < 280 * MIB, "{} MiB", growth / MIB);
+    }
+
+    #[tokio::test]
+    async fn tail_keeps_order_when_shards_exceed_their_share_of_memory() {
+        let fixture = Fixture::new().await;
+        fixture.stream.scale(32).await;
+        let script = "for round = 1, 2 do for shard = 0, 31 do \
+            redis.call('XADD', 'orders:' .. shard, round .. '-' .. shard, 'data', \
+                string.rep('x', shard % 20 == 0 and 600000 * round or 1)) end end";
+        fixture.redis.exec(&["EVAL", script, "0"]);
+        let expected: Vec<String> =
+            (0..64).map(|index| format!("{}-{}", index / 32 + 1, index % 32)).collect();
+        for (flags, skipped) in [("--since earliest", 0), ("-n 50", 14)] {
+            let run = fixture.rsc(&format!("tail orders --output json {flags}")).await;
+            let id = |line| serde_json::from_str::<Value>(line).unwrap()["id"].as_str().unwrap().to_owned();
+            assert_eq!(Vec::from_iter(run.stdout.lines().map(id)), expected[skipped..], "{}", run.stderr);
+        }
+    }
 }

@@ -38,11 +38,15 @@ fn moving_to_a_new_server_loses_nothing() {
 }
 
 #[test]
-fn copying_keys_leaves_an_old_server_that_refuses_publishes() {
-    follow("runbooks.sh", &["copy_keys"]);
-}
-
-#[test]
 fn erasing_a_key_leaves_no_trace_and_no_problem() {
     follow("runbooks.sh", &["erase_customer"]);
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn copying_keys_leaves_an_old_server_that_refuses_publishes() {
+        follow("runbooks.sh", &["copy_keys"]);
+    }
 }

@@ -183,22 +183,26 @@ async fn fences_client_with_divergent_ownership() {
     journal_of(vec![o0]).expect_no_overlap();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn repeated_losses_cause_no_overlapping_reads() {
-    let fixture = Fixture::start(SHARDS, SHORT_MS).await;
-    let empty = fixture.dump().await;
-    let mut clients = vec![fixture.client("o0"), fixture.client("o1")];
-    fixture.settle(&clients.iter().collect::<Vec<_>>(), SHARDS).await;
-    let two = fixture.dump().await;
-    clients.push(fixture.client("o2"));
-    fixture.settle(&clients.iter().collect::<Vec<_>>(), SHARDS).await;
-    for (number, dump) in [&two, &empty].into_iter().enumerate() {
-        fixture.restore(dump).await;
-        wait_until("the actor detects the loss", async || {
-            fixture.metric("rsc_metadata_version_regression_total").await > number as f64
-        })
-        .await;
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn repeated_losses_cause_no_overlapping_reads() {
+        let fixture = Fixture::start(SHARDS, SHORT_MS).await;
+        let empty = fixture.dump().await;
+        let mut clients = vec![fixture.client("o0"), fixture.client("o1")];
         fixture.settle(&clients.iter().collect::<Vec<_>>(), SHARDS).await;
+        let two = fixture.dump().await;
+        clients.push(fixture.client("o2"));
+        fixture.settle(&clients.iter().collect::<Vec<_>>(), SHARDS).await;
+        for (number, dump) in [&two, &empty].into_iter().enumerate() {
+            fixture.restore(dump).await;
+            wait_until("the actor detects the loss", async || {
+                fixture.metric("rsc_metadata_version_regression_total").await > number as f64
+            })
+            .await;
+            fixture.settle(&clients.iter().collect::<Vec<_>>(), SHARDS).await;
+        }
+        journal_of(clients).expect_no_overlap();
     }
-    journal_of(clients).expect_no_overlap();
 }

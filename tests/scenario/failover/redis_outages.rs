@@ -19,65 +19,6 @@ use tokio::task::JoinSet;
 use crate::support::wait_for_heartbeats;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn repeated_restarts_move_no_shard() {
-    const SHARDS: usize = 24;
-    let redis = RedisServer::start_durable();
-    let daemons = [(); 2].map(|()| {
-        Daemon::redis(&redis).lease(6_000, 60_000).set("redis", "command-timeout", "600ms").start()
-    });
-    let apis = daemons.each_ref().map(Daemon::api);
-    let [steady, churning] =
-        [apis[0].create_stream("steady", 24).await, apis[0].create_stream("churning", 24).await];
-    let balancer = LoadBalancer::seeded(&[&apis[0], &apis[1]], seed());
-    let [mut factory, mut churn_factory] =
-        [ConsumerFactory::new(&steady, &balancer), ConsumerFactory::new(&churning, &balancer)];
-    (factory.interval, churn_factory.interval) = (Duration::from_millis(20), Duration::from_millis(20));
-    let consumers = factory.start_many(6);
-    let mut churn_consumers = churn_factory.start_many(4);
-    settle(&apis[0], &steady, &consumers, SHARDS).await;
-    let (before, moved_before) = (apis[0].group(&steady).await, factory.journal.len());
-
-    let mut timings = Vec::new();
-    for round in 0..6 {
-        // Keep the second group rebalancing.
-        churn_consumers.push(churn_factory.start(&format!("n{round}")));
-        let leaves = tokio::spawn(churn_consumers.remove(0).leave());
-        // With `appendfsync always`, even SIGKILL loses no acknowledged write.
-        let signal = if round % 2 == 0 { Signal::TERM } else { Signal::KILL };
-        tokio::task::block_in_place(|| redis.restart(signal));
-        let back_us = monotonic_us();
-        wait_for_heartbeats(&consumers).await;
-        wait_for_heartbeats(&churn_consumers).await;
-        leaves.await.unwrap();
-        let failed_us =
-            consumers.iter().chain(&churn_consumers).map(|consumer| consumer.stats().last_failure_us).max();
-        timings.push(Duration::from_micros(failed_us.unwrap().saturating_sub(back_us)));
-    }
-    eprintln!("recovery times: {timings:?}");
-    // Use the median, to tolerate scheduling delays.
-    timings.sort();
-    assert!(timings[2] < Duration::from_secs(2), "{timings:?}");
-
-    settle(&apis[1], &steady, &consumers, SHARDS).await;
-    settle(&apis[1], &churning, &churn_consumers, SHARDS).await;
-    let after = apis[1].group(&steady).await;
-    assert_eq!((after.group_epoch, after.metadata_version), (before.group_epoch, before.metadata_version));
-    let replay = Replay::from_history(&redis, &churning).await;
-    assert_eq!((replay.count("MEMBER_JOINED"), replay.count("MEMBER_GONE LEFT")), (10, 6), "{replay:?}");
-    assert!(replay.forced_removals().is_empty(), "{replay:?}");
-    let mut rejected = 0;
-    for consumer in consumers.into_iter().chain(churn_consumers) {
-        let stats = consumer.crash().await;
-        assert!(!stats.responses.contains_key("lease expired"), "{stats:?}");
-        rejected += stats.responses.get("REDIS_UNAVAILABLE").copied().unwrap_or(0);
-    }
-    assert!(rejected > 6, "too few heartbeats hit an outage: {rejected}");
-    assert_eq!(factory.journal.len() - moved_before, SHARDS, "each shard is read without interruption");
-    factory.journal.expect_no_overlap();
-    churn_factory.journal.expect_no_overlap();
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn releases_mutex_that_survives_restart() {
     let redis = RedisServer::start_durable();
     let proxy = Proxy::start(redis.port());
@@ -276,4 +217,73 @@ async fn probe_liveness(address: String, stopped: watch::Receiver<bool>) -> usiz
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     probes
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn repeated_restarts_move_no_shard() {
+        const SHARDS: usize = 24;
+        let redis = RedisServer::start_durable();
+        let daemons = [(); 2].map(|()| {
+            Daemon::redis(&redis).lease(6_000, 60_000).set("redis", "command-timeout", "600ms").start()
+        });
+        let apis = daemons.each_ref().map(Daemon::api);
+        let [steady, churning] =
+            [apis[0].create_stream("steady", 24).await, apis[0].create_stream("churning", 24).await];
+        let balancer = LoadBalancer::seeded(&[&apis[0], &apis[1]], seed());
+        let [mut factory, mut churn_factory] =
+            [ConsumerFactory::new(&steady, &balancer), ConsumerFactory::new(&churning, &balancer)];
+        (factory.interval, churn_factory.interval) = (Duration::from_millis(20), Duration::from_millis(20));
+        let consumers = factory.start_many(6);
+        let mut churn_consumers = churn_factory.start_many(4);
+        settle(&apis[0], &steady, &consumers, SHARDS).await;
+        let (before, moved_before) = (apis[0].group(&steady).await, factory.journal.len());
+
+        let mut timings = Vec::new();
+        for round in 0..6 {
+            // Keep the second group rebalancing.
+            churn_consumers.push(churn_factory.start(&format!("n{round}")));
+            let leaves = tokio::spawn(churn_consumers.remove(0).leave());
+            // With `appendfsync always`, even SIGKILL loses no acknowledged write.
+            let signal = if round % 2 == 0 { Signal::TERM } else { Signal::KILL };
+            tokio::task::block_in_place(|| redis.restart(signal));
+            let back_us = monotonic_us();
+            wait_for_heartbeats(&consumers).await;
+            wait_for_heartbeats(&churn_consumers).await;
+            leaves.await.unwrap();
+            let failed_us = consumers
+                .iter()
+                .chain(&churn_consumers)
+                .map(|consumer| consumer.stats().last_failure_us)
+                .max();
+            timings.push(Duration::from_micros(failed_us.unwrap().saturating_sub(back_us)));
+        }
+        eprintln!("recovery times: {timings:?}");
+        // Use the median, to tolerate scheduling delays.
+        timings.sort();
+        assert!(timings[2] < Duration::from_secs(2), "{timings:?}");
+
+        settle(&apis[1], &steady, &consumers, SHARDS).await;
+        settle(&apis[1], &churning, &churn_consumers, SHARDS).await;
+        let after = apis[1].group(&steady).await;
+        assert_eq!(
+            (after.group_epoch, after.metadata_version),
+            (before.group_epoch, before.metadata_version)
+        );
+        let replay = Replay::from_history(&redis, &churning).await;
+        assert_eq!((replay.count("MEMBER_JOINED"), replay.count("MEMBER_GONE LEFT")), (10, 6), "{replay:?}");
+        assert!(replay.forced_removals().is_empty(), "{replay:?}");
+        let mut rejected = 0;
+        for consumer in consumers.into_iter().chain(churn_consumers) {
+            let stats = consumer.crash().await;
+            assert!(!stats.responses.contains_key("lease expired"), "{stats:?}");
+            rejected += stats.responses.get("REDIS_UNAVAILABLE").copied().unwrap_or(0);
+        }
+        assert!(rejected > 6, "too few heartbeats hit an outage: {rejected}");
+        assert_eq!(factory.journal.len() - moved_before, SHARDS, "each shard is read without interruption");
+        factory.journal.expect_no_overlap();
+        churn_factory.journal.expect_no_overlap();
+    }
 }

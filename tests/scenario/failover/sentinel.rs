@@ -18,36 +18,6 @@ fn daemon(redis: &RedisSentinel) -> DaemonBuilder {
 }
 
 #[tokio::test]
-async fn lossless_failover_moves_no_shard() {
-    let redis = RedisSentinel::start();
-    let (one, other) = (daemon(&redis).start(), daemon(&redis).start());
-    let group = one.api().create_stream("orders", 6).await;
-    let factory = ConsumerFactory::new(&group, &LoadBalancer::new(&[&one.api(), &other.api()]));
-    let consumers = factory.start_many(3);
-    settle(&one.api(), &group, &consumers, 6).await;
-    let before = one.api().group(&group).await;
-
-    let failed_over = tokio::task::spawn_blocking(move || {
-        let second = redis.fail_over();
-        redis.wait_until_healthy();
-        (redis, second)
-    });
-    let (redis, _second) = failed_over.await.unwrap();
-    wait_for_heartbeats(&consumers).await;
-    settle(&one.api(), &group, &consumers, 6).await;
-    let after = one.api().group(&group).await;
-    // A forced failover can still lose a write, which may change the version.
-    if after.metadata_version == before.metadata_version {
-        assert_eq!(after.group_epoch, before.group_epoch);
-    }
-    factory.journal.expect_no_overlap();
-    for consumer in consumers {
-        consumer.leave().await;
-    }
-    drop(redis);
-}
-
-#[tokio::test]
 async fn lossy_failover_starts_correction() {
     let redis = RedisSentinel::start_with(SentinelSettings { replicas: 1, ..Default::default() });
     let (one, other) = (daemon(&redis).start(), daemon(&redis).start());
@@ -87,4 +57,38 @@ async fn lossy_failover_starts_correction() {
         consumer.leave().await;
     }
     drop(redis);
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test]
+    async fn lossless_failover_moves_no_shard() {
+        let redis = RedisSentinel::start();
+        let (one, other) = (daemon(&redis).start(), daemon(&redis).start());
+        let group = one.api().create_stream("orders", 6).await;
+        let factory = ConsumerFactory::new(&group, &LoadBalancer::new(&[&one.api(), &other.api()]));
+        let consumers = factory.start_many(3);
+        settle(&one.api(), &group, &consumers, 6).await;
+        let before = one.api().group(&group).await;
+
+        let failed_over = tokio::task::spawn_blocking(move || {
+            let second = redis.fail_over();
+            redis.wait_until_healthy();
+            (redis, second)
+        });
+        let (redis, _second) = failed_over.await.unwrap();
+        wait_for_heartbeats(&consumers).await;
+        settle(&one.api(), &group, &consumers, 6).await;
+        let after = one.api().group(&group).await;
+        // A forced failover can still lose a write, which may change the version.
+        if after.metadata_version == before.metadata_version {
+            assert_eq!(after.group_epoch, before.group_epoch);
+        }
+        factory.journal.expect_no_overlap();
+        for consumer in consumers {
+            consumer.leave().await;
+        }
+        drop(redis);
+    }
 }

@@ -137,17 +137,6 @@ async fn scale_out_resumes_after_restart() {
     assert_eq!(fixture.stream.shard_keys(&fixture.redis).await, (0..4).collect());
 }
 
-/// The steps before the drain are those of a scale-out.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn scale_in_resumes_on_peer() {
-    let mut fixture = Fixture::new(4, 2).await;
-    let path = fixture.scale_path();
-    let mut body = scale_body(2);
-    body["retire"] = json!("DELETE");
-    fixture.run_with_crashes(&["begin-drain", "retire", "begin-delete", "finish"], &path, &body, 2).await;
-    assert_eq!(fixture.stream.shard_keys(&fixture.redis).await, BTreeSet::from([0, 1]));
-}
-
 mod long {
     use super::*;
 
@@ -166,5 +155,16 @@ mod long {
         for row in fixture.stream.migration(&id).await {
             assert_eq!(row.state, MigrationState::RolledBack, "{row:?}");
         }
+    }
+
+    /// The steps before the drain are those of a scale-out.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn scale_in_resumes_on_peer() {
+        let mut fixture = Fixture::new(4, 2).await;
+        let path = fixture.scale_path();
+        let mut body = scale_body(2);
+        body["retire"] = json!("DELETE");
+        fixture.run_with_crashes(&["begin-drain", "retire", "begin-delete", "finish"], &path, &body, 2).await;
+        assert_eq!(fixture.stream.shard_keys(&fixture.redis).await, BTreeSet::from([0, 1]));
     }
 }

@@ -6,7 +6,7 @@ use rsc_protocol::resize::MigrationState;
 use rsc_testkit::{ConsumerFactory, Daemon, LoadBalancer, RedisServer, Stream, settle};
 use serde_json::json;
 
-mod paired {
+mod long {
     use super::*;
 
     #[tokio::test]

@@ -56,58 +56,6 @@ fn keys_that_reached(deployment: &Deployment, sequence: u32) -> usize {
     keys.len()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn other_keys_finish_on_a_cluster() {
-    let redis = Servers::cluster();
-    let blocked_key = moving_key();
-    let mut keys: Vec<String> = (0..OTHER_KEYS).map(|key| key.to_string()).collect();
-    keys.push(blocked_key.clone());
-    let failing = [&ARGUMENTS[..], &["--fail-key", &blocked_key]].concat();
-    let mut deployment = Deployment::start_on(redis, 1, SHARD_COUNTS[0], timing, &failing).await;
-    deployment.consumers.start();
-    deployment.consumers.start();
-
-    let mut last_sequence = 0;
-    for (layout, shard_count) in (0..).zip(SHARD_COUNTS) {
-        let started = Instant::now();
-        if layout > 0 {
-            deployment.stream.scale(shard_count.into()).await;
-        }
-        publish(&deployment.producer().start().await.unwrap(), &keys, layout).await;
-        if layout == 2 {
-            deployment.consumers.kill(0).await;
-            deployment.consumers.start();
-        }
-        last_sequence = (layout + 1) * MESSAGES_PER_KEY_AND_LAYOUT - 1;
-        wait_until("the other keys have finished", async || {
-            keys_that_reached(&deployment, last_sequence) == OTHER_KEYS as usize
-        })
-        .await;
-        println!("{shard_count} shards: the other keys finished after {:?}", started.elapsed());
-        deployment.stream.settle_at(shard_count).await;
-    }
-
-    // Deploy a handler that no longer fails.
-    deployment.consumers.stop(0).await;
-    deployment.consumers.stop(0).await;
-    deployment.consumers.set_arguments(&[&ARGUMENTS[..], deployment.redis.flags()].concat());
-    deployment.consumers.start();
-    deployment.consumers.start();
-    wait_until("all keys have finished", async || {
-        keys_that_reached(&deployment, last_sequence) == keys.len()
-    })
-    .await;
-
-    let mut calls_by_key: BTreeMap<u64, Vec<HandlerCall>> = BTreeMap::new();
-    for history in deployment.consumers.end().await {
-        assert_eq!(history.log_errors, [""; 0]);
-        for call in history.sessions.into_iter().flat_map(|session| session.calls) {
-            calls_by_key.entry(call.key).or_default().push(call);
-        }
-    }
-    calls_by_key.into_values().for_each(check_key);
-}
-
 /// Checks that a key skipped no message, had one handler at a time, and that its token never fell.
 fn check_key(mut calls: Vec<HandlerCall>) {
     calls.sort_by_key(|call| call.started_us);
@@ -121,5 +69,61 @@ fn check_key(mut calls: Vec<HandlerCall>) {
     }
     for pair in calls.windows(2) {
         assert!(pair[0].ended_us() <= pair[1].started_us && pair[0].token <= pair[1].token, "{pair:?}");
+    }
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn other_keys_finish_on_a_cluster() {
+        let redis = Servers::cluster();
+        let blocked_key = moving_key();
+        let mut keys: Vec<String> = (0..OTHER_KEYS).map(|key| key.to_string()).collect();
+        keys.push(blocked_key.clone());
+        let failing = [&ARGUMENTS[..], &["--fail-key", &blocked_key]].concat();
+        let mut deployment = Deployment::start_on(redis, 1, SHARD_COUNTS[0], timing, &failing).await;
+        deployment.consumers.start();
+        deployment.consumers.start();
+
+        let mut last_sequence = 0;
+        for (layout, shard_count) in (0..).zip(SHARD_COUNTS) {
+            let started = Instant::now();
+            if layout > 0 {
+                deployment.stream.scale(shard_count.into()).await;
+            }
+            publish(&deployment.producer().start().await.unwrap(), &keys, layout).await;
+            if layout == 2 {
+                deployment.consumers.kill(0).await;
+                deployment.consumers.start();
+            }
+            last_sequence = (layout + 1) * MESSAGES_PER_KEY_AND_LAYOUT - 1;
+            wait_until("the other keys have finished", async || {
+                keys_that_reached(&deployment, last_sequence) == OTHER_KEYS as usize
+            })
+            .await;
+            println!("{shard_count} shards: the other keys finished after {:?}", started.elapsed());
+            deployment.stream.settle_at(shard_count).await;
+        }
+
+        // Deploy a handler that no longer fails.
+        deployment.consumers.stop(0).await;
+        deployment.consumers.stop(0).await;
+        deployment.consumers.set_arguments(&[&ARGUMENTS[..], deployment.redis.flags()].concat());
+        deployment.consumers.start();
+        deployment.consumers.start();
+        wait_until("all keys have finished", async || {
+            keys_that_reached(&deployment, last_sequence) == keys.len()
+        })
+        .await;
+
+        let mut calls_by_key: BTreeMap<u64, Vec<HandlerCall>> = BTreeMap::new();
+        for history in deployment.consumers.end().await {
+            assert_eq!(history.log_errors, [""; 0]);
+            for call in history.sessions.into_iter().flat_map(|session| session.calls) {
+                calls_by_key.entry(call.key).or_default().push(call);
+            }
+        }
+        calls_by_key.into_values().for_each(check_key);
     }
 }

@@ -118,53 +118,6 @@ async fn replica_that_has_left_the_set_does_not_confirm_for_a_promoted_one() {
 }
 
 #[tokio::test]
-async fn replica_that_is_never_promoted_delays_no_write_but_counts_toward_a_minimum() {
-    let redis = start_servers();
-    redis.server(2).exec(&["CONFIG", "SET", "replica-priority", "0"]);
-    wait_until("the sentinels know the priority", async || {
-        redis.sentinels().all(|sentinel| {
-            let rows: Vec<HashMap<String, String>> =
-                redis.sentinel(sentinel).query(&["SENTINEL", "REPLICAS", redis.name()]);
-            rows.iter().any(|row| row["slave-priority"] == "0")
-        })
-    })
-    .await;
-    let deployment = connect(&redis);
-    let both = ReplicaPolicy::configured(Some(2));
-    assert!(write_with(&deployment, &both, COMMAND_TIMEOUT).await.unconfirmed.is_none());
-
-    redis.pause(2);
-
-    assert!(is_confirmed(&deployment).await);
-    assert!(write_with(&deployment, &both, Duration::from_millis(750)).await.unconfirmed.is_some());
-}
-
-#[tokio::test]
-async fn client_waits_on_a_master_that_was_announced_by_a_slot_that_has_moved() {
-    let cluster = RedisCluster::start();
-    let settings =
-        ConnectionSettings { mode: RedisMode::Cluster, urls: cluster.urls(), ..ConnectionSettings::new("") };
-    let deployment = Deployment::new(&settings).unwrap();
-    let master = cluster.master_of("counter");
-    (0..2).for_each(|_| cluster.node(master).write_replicated(&["INCR", "counter"], 1));
-    wait_until("the slot map has the replicas", async || {
-        let RedisClient::Cluster(client) = &deployment.client else { unreachable!() };
-        client.connect(Instant::now() + COMMAND_TIMEOUT).await.unwrap();
-        client.nodes().len() == cluster.indices().count()
-    })
-    .await;
-    let slot = [0, 16_383].into_iter().find(|slot| cluster.master_of_slot(*slot) != master).unwrap();
-    let announced =
-        ReplicatedMaster { slot, replicas: 1, replication_id: "id".to_owned(), ..Default::default() };
-    cluster.pause(cluster.replica_of(master));
-
-    let policy = ReplicaPolicy::announced(0, &[announced], Duration::ZERO);
-    let written = write_with(&deployment, &policy, Duration::from_millis(750)).await;
-
-    assert!(written.unconfirmed.is_some(), "{written:?}");
-}
-
-#[tokio::test]
 async fn new_master_does_not_wait_for_the_crashed_one() {
     let redis = RedisSentinel::start();
     let deployment = connect(&redis);
@@ -207,39 +160,98 @@ async fn master_that_the_sentinels_cannot_reach_confirms_nothing_without_its_rep
     wait_until("the sentinels vouch for the master", async || is_confirmed(&deployment).await).await;
 }
 
-#[tokio::test]
-async fn timer_stands_in_for_sentinels_that_may_not_be_asked() {
-    let redis = start_servers();
-    for sentinel in redis.sentinels() {
-        let allowed = ["+sentinel|get-master-addr-by-name", "+sentinel|replicas"];
-        redis.sentinel(sentinel).exec(&[&["ACL", "SETUSER", "default", "-sentinel"], &allowed[..]].concat());
+mod long {
+    use super::*;
+
+    #[tokio::test]
+    async fn master_that_the_other_masters_do_not_answer_confirms_nothing_without_its_replica() {
+        let arguments = ["--cluster-node-timeout", "15000"].map(str::to_owned).to_vec();
+        let cluster = RedisCluster::start_with(ClusterSettings { arguments, ..ClusterSettings::default() });
+        let settings = ConnectionSettings {
+            mode: RedisMode::Cluster,
+            urls: cluster.urls(),
+            ..ConnectionSettings::new("")
+        };
+        let deployment = Deployment::new(&settings).unwrap();
+        let master = cluster.master_of("counter");
+        (0..2).for_each(|_| cluster.node(master).write_replicated(&["INCR", "counter"], 1));
+        wait_until("a write is confirmed", async || is_confirmed(&deployment).await).await;
+
+        let others = || cluster.indices().filter(|index| *index != master);
+        others().for_each(|index| cluster.pause(index));
+        refuse_replicas(cluster.node(master));
+
+        assert!(write_within(&deployment, BEYOND_TIMER).await.unconfirmed.is_some());
+        others().for_each(|index| cluster.resume(index));
+        wait_until("the masters vouch for the master", async || is_confirmed(&deployment).await).await;
     }
-    let deployment = connect(&redis);
-    wait_until("a write is confirmed", async || is_confirmed(&deployment).await).await;
 
-    let started = Instant::now();
-    redis.kill(1);
+    #[tokio::test]
+    async fn client_waits_on_a_master_that_was_announced_by_a_slot_that_has_moved() {
+        let cluster = RedisCluster::start();
+        let settings = ConnectionSettings {
+            mode: RedisMode::Cluster,
+            urls: cluster.urls(),
+            ..ConnectionSettings::new("")
+        };
+        let deployment = Deployment::new(&settings).unwrap();
+        let master = cluster.master_of("counter");
+        (0..2).for_each(|_| cluster.node(master).write_replicated(&["INCR", "counter"], 1));
+        wait_until("the slot map has the replicas", async || {
+            let RedisClient::Cluster(client) = &deployment.client else { unreachable!() };
+            client.connect(Instant::now() + COMMAND_TIMEOUT).await.unwrap();
+            client.nodes().len() == cluster.indices().count()
+        })
+        .await;
+        let slot = [0, 16_383].into_iter().find(|slot| cluster.master_of_slot(*slot) != master).unwrap();
+        let announced =
+            ReplicatedMaster { slot, replicas: 1, replication_id: "id".to_owned(), ..Default::default() };
+        cluster.pause(cluster.replica_of(master));
 
-    assert!(write_within(&deployment, COMMAND_TIMEOUT).await.into_results()[0].is_ok());
-    assert!(started.elapsed() >= Duration::from_secs(8), "{:?}", started.elapsed());
-}
+        let policy = ReplicaPolicy::announced(0, &[announced], Duration::ZERO);
+        let written = write_with(&deployment, &policy, Duration::from_millis(750)).await;
 
-#[tokio::test]
-async fn master_that_the_other_masters_do_not_answer_confirms_nothing_without_its_replica() {
-    let arguments = ["--cluster-node-timeout", "15000"].map(str::to_owned).to_vec();
-    let cluster = RedisCluster::start_with(ClusterSettings { arguments, ..ClusterSettings::default() });
-    let settings =
-        ConnectionSettings { mode: RedisMode::Cluster, urls: cluster.urls(), ..ConnectionSettings::new("") };
-    let deployment = Deployment::new(&settings).unwrap();
-    let master = cluster.master_of("counter");
-    (0..2).for_each(|_| cluster.node(master).write_replicated(&["INCR", "counter"], 1));
-    wait_until("a write is confirmed", async || is_confirmed(&deployment).await).await;
+        assert!(written.unconfirmed.is_some(), "{written:?}");
+    }
 
-    let others = || cluster.indices().filter(|index| *index != master);
-    others().for_each(|index| cluster.pause(index));
-    refuse_replicas(cluster.node(master));
+    #[tokio::test]
+    async fn replica_that_is_never_promoted_delays_no_write_but_counts_toward_a_minimum() {
+        let redis = start_servers();
+        redis.server(2).exec(&["CONFIG", "SET", "replica-priority", "0"]);
+        wait_until("the sentinels know the priority", async || {
+            redis.sentinels().all(|sentinel| {
+                let rows: Vec<HashMap<String, String>> =
+                    redis.sentinel(sentinel).query(&["SENTINEL", "REPLICAS", redis.name()]);
+                rows.iter().any(|row| row["slave-priority"] == "0")
+            })
+        })
+        .await;
+        let deployment = connect(&redis);
+        let both = ReplicaPolicy::configured(Some(2));
+        assert!(write_with(&deployment, &both, COMMAND_TIMEOUT).await.unconfirmed.is_none());
 
-    assert!(write_within(&deployment, BEYOND_TIMER).await.unconfirmed.is_some());
-    others().for_each(|index| cluster.resume(index));
-    wait_until("the masters vouch for the master", async || is_confirmed(&deployment).await).await;
+        redis.pause(2);
+
+        assert!(is_confirmed(&deployment).await);
+        assert!(write_with(&deployment, &both, Duration::from_millis(750)).await.unconfirmed.is_some());
+    }
+
+    #[tokio::test]
+    async fn timer_stands_in_for_sentinels_that_may_not_be_asked() {
+        let redis = start_servers();
+        for sentinel in redis.sentinels() {
+            let allowed = ["+sentinel|get-master-addr-by-name", "+sentinel|replicas"];
+            redis
+                .sentinel(sentinel)
+                .exec(&[&["ACL", "SETUSER", "default", "-sentinel"], &allowed[..]].concat());
+        }
+        let deployment = connect(&redis);
+        wait_until("a write is confirmed", async || is_confirmed(&deployment).await).await;
+
+        let started = Instant::now();
+        redis.kill(1);
+
+        assert!(write_within(&deployment, COMMAND_TIMEOUT).await.into_results()[0].is_ok());
+        assert!(started.elapsed() >= Duration::from_secs(8), "{:?}", started.elapsed());
+    }
 }

@@ -95,23 +95,6 @@ impl Report {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn plain_failover_loses_nothing() {
-    let trial = Trial::start().await;
-    trial.fail_over(0).await;
-    trial.finish().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn replica_crash_fails_no_publish_and_moves_no_shard() {
-    let mut trial = Trial::start().await;
-    let replica = trial.replicas()[0];
-    trial.production.redis[replica].kill();
-    trial.publisher.wait_for_every_key().await;
-    trial.start_again(replica).await;
-    trial.finish().await.assert_undisturbed();
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "make failover"]
 async fn replica_restarts_fail_no_publish_and_move_no_shard() {
     let mut trial = Trial::start().await;
@@ -156,4 +139,25 @@ async fn master_crash_loses_nothing() {
     trial.production.redis[master].kill();
     trial.publisher.wait_for_every_key().await;
     trial.finish().await;
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn plain_failover_loses_nothing() {
+        let trial = Trial::start().await;
+        trial.fail_over(0).await;
+        trial.finish().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn replica_crash_fails_no_publish_and_moves_no_shard() {
+        let mut trial = Trial::start().await;
+        let replica = trial.replicas()[0];
+        trial.production.redis[replica].kill();
+        trial.publisher.wait_for_every_key().await;
+        trial.start_again(replica).await;
+        trial.finish().await.assert_undisturbed();
+    }
 }

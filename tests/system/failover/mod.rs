@@ -89,7 +89,7 @@ macro_rules! cases {
 cases! {
     default_pair_forced: sentinel_pair, None, Forced, No;
     default_one_address_promotion: one_address, None, Forced, No;
-    default_haproxy_round_robin_forced: haproxy_round_robin, None, Forced, No;
+    #[ignore = "make failover"] default_haproxy_round_robin_forced: haproxy_round_robin, None, Forced, No;
     #[ignore = "make failover"] default_sentinel_forced: sentinel, None, Forced, No;
     #[ignore = "make failover"] default_sentinel_forced_during_resize: sentinel, None, Forced, Yes;
     #[ignore = "make failover"] default_sentinel_partition: sentinel, None, Partition, No;
@@ -114,7 +114,7 @@ cases! {
     #[ignore = "make failover"] default_haproxy_round_robin_freeze: haproxy_round_robin, None, FreezeUntilReplaced, No;
     #[ignore = "make failover"] default_haproxy_first_freeze: haproxy_first, None, FreezeUntilReplaced, No;
     #[ignore = "make failover"] one_address_promotion: one_address, Some(1), Forced, No;
-    sentinel_crash_during_resize: sentinel, Some(2), Crash, Yes;
+    #[ignore = "make failover"] sentinel_crash_during_resize: sentinel, Some(2), Crash, Yes;
     #[ignore = "make failover"] sentinel_crash: sentinel, Some(2), Crash, No;
     #[ignore = "make failover"] sentinel_forced: sentinel, Some(2), Forced, No;
     #[ignore = "make failover"] sentinel_forced_during_resize: sentinel, Some(1), Forced, Yes;

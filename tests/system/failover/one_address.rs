@@ -86,27 +86,6 @@ async fn without_offsets_a_publish_waits_for_the_replica_with_or_without_a_minim
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn wait_that_never_confirms_is_reported_and_tried_again() {
-    let master = RedisServer::start();
-    let replica = master.start_replica();
-    let hook = HideOffsets { breaks_wait: Arc::new(true.into()) };
-    let proxy = Proxy::with_hook(Some(master.port()), hook.clone());
-    let daemon = Daemon::builder(&["--redis-url", &proxy.redis_url()]).long_lease().start();
-
-    wait_until("health warns", async || warnings(&daemon).await.contains("are unprotected")).await;
-    Tool::at(&proxy.redis_url()).doctor().await.expect("replicas", "warning", "writes are unprotected");
-    Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
-    let producer = start_producer(&daemon, &proxy).await;
-    let started = Instant::now();
-    publish(&producer).await;
-    assert!(started.elapsed() < Duration::from_secs(2), "a new client has paused again");
-
-    hook.breaks_wait.store(false, Ordering::Relaxed);
-    wait_until("the warning ends", async || warnings(&daemon).await == "null").await;
-    wait_until("publishes wait again", async || waits_for(&replica, &producer).await).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn health_reports_a_failover_only_if_it_has_dropped_confirmed_messages() {
     for loses_message in [false, true] {
         let master = RedisServer::start();
@@ -159,19 +138,44 @@ async fn poll_leaves_a_master_that_was_demoted_without_closing_its_connections()
     wait_until("the new master is known", async || known_master() == id_of(&replica)).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn user_that_may_not_overhear_sentinels_outwaits_a_dead_replica() {
-    let master = RedisServer::start();
-    let replica = master.start_replica();
-    master.exec(&["ACL", "SETUSER", "default", "-subscribe", "-client"]);
-    let proxy = Proxy::start(master.port());
-    let daemon = Daemon::builder(&["--redis-url", &proxy.redis_url()]).long_lease().start();
-    Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
-    let builder = Producer::builder().coordinator(daemon.url()).redis(proxy.redis_url()).stream("orders");
-    let producer = builder.publish_timeout(Duration::from_secs(15)).start().await.unwrap();
-    publish(&producer).await;
+mod long {
+    use super::*;
 
-    replica.kill();
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn wait_that_never_confirms_is_reported_and_tried_again() {
+        let master = RedisServer::start();
+        let replica = master.start_replica();
+        let hook = HideOffsets { breaks_wait: Arc::new(true.into()) };
+        let proxy = Proxy::with_hook(Some(master.port()), hook.clone());
+        let daemon = Daemon::builder(&["--redis-url", &proxy.redis_url()]).long_lease().start();
 
-    publish(&producer).await;
+        wait_until("health warns", async || warnings(&daemon).await.contains("are unprotected")).await;
+        Tool::at(&proxy.redis_url()).doctor().await.expect("replicas", "warning", "writes are unprotected");
+        Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
+        let producer = start_producer(&daemon, &proxy).await;
+        let started = Instant::now();
+        publish(&producer).await;
+        assert!(started.elapsed() < Duration::from_secs(2), "a new client has paused again");
+
+        hook.breaks_wait.store(false, Ordering::Relaxed);
+        wait_until("the warning ends", async || warnings(&daemon).await == "null").await;
+        wait_until("publishes wait again", async || waits_for(&replica, &producer).await).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn user_that_may_not_overhear_sentinels_outwaits_a_dead_replica() {
+        let master = RedisServer::start();
+        let replica = master.start_replica();
+        master.exec(&["ACL", "SETUSER", "default", "-subscribe", "-client"]);
+        let proxy = Proxy::start(master.port());
+        let daemon = Daemon::builder(&["--redis-url", &proxy.redis_url()]).long_lease().start();
+        Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
+        let builder = Producer::builder().coordinator(daemon.url()).redis(proxy.redis_url()).stream("orders");
+        let producer = builder.publish_timeout(Duration::from_secs(15)).start().await.unwrap();
+        publish(&producer).await;
+
+        replica.kill();
+
+        publish(&producer).await;
+    }
 }

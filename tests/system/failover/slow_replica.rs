@@ -52,19 +52,6 @@ async fn every_writer_waits_for_it_and_health_names_it() {
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn replica_that_is_just_in_sync_confirms_a_grant() {
-    let master = RedisServer::start();
-    Stream::create(&Daemon::redis(&master).long_lease().start().api(), "orders", 1, &["g"]).await;
-    let _replica = master.start_distant_replica(Duration::from_millis(1_200));
-    let daemon = Daemon::redis(&master).long_lease().start();
-
-    let handler = |_: Message| std::future::ready(Ok::<(), BoxError>(()));
-    let consumer = consumer_builder(&daemon, &master).start(handler).await.unwrap();
-
-    wait_until("the consumer has the shard", async || consumer.owned_shards().len() == 1).await;
-}
-
 #[tokio::test]
 async fn health_names_only_the_distant_replica() {
     let master = RedisServer::start();
@@ -83,28 +70,6 @@ async fn health_names_only_the_distant_replica() {
     .await;
 }
 
-#[tokio::test]
-async fn health_names_a_late_replica_and_says_when_the_sentinels_prefer_it() {
-    let settings = SentinelSettings { replicas: 1, down_after_ms: 60_000, ..SentinelSettings::default() };
-    let redis = RedisSentinel::start_with(settings);
-    let late = RedisServer::start();
-    let link = Proxy::with_hook(Some(redis.server(0).port()), LateAcknowledgements);
-    late.exec(&["REPLICAOF", "127.0.0.1", &link.port().to_string()]);
-    let daemon = Daemon::builder(&["--redis-mode", "sentinel"])
-        .set("redis", "urls", &redis.sentinel_urls().join(","))
-        .set("redis", "sentinel-master", redis.name())
-        .start();
-    let health_says = async |text: String| {
-        daemon.api().get("/coord/v1/monitoring/health").await.success().to_string().contains(&text)
-    };
-    let address = format!("127.0.0.1:{}", late.port());
-
-    wait_until("it is outside the set", async || health_says(format!("do not wait for {address}")).await)
-        .await;
-    late.exec(&["CONFIG", "SET", "replica-priority", "10"]);
-    wait_until("it is required", async || health_says(format!("wait for {address} although")).await).await;
-}
-
 /// Makes a replica go on acknowledging, but always the offset 1.
 #[derive(Clone)]
 struct LateAcknowledgements;
@@ -115,5 +80,45 @@ impl Hook for LateAcknowledgements {
             *bytes = b"*3\r\n$8\r\nREPLCONF\r\n$3\r\nACK\r\n$1\r\n1\r\n".to_vec();
         }
         ControlFlow::Continue(())
+    }
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test]
+    async fn health_names_a_late_replica_and_says_when_the_sentinels_prefer_it() {
+        let settings = SentinelSettings { replicas: 1, down_after_ms: 60_000, ..SentinelSettings::default() };
+        let redis = RedisSentinel::start_with(settings);
+        let late = RedisServer::start();
+        let link = Proxy::with_hook(Some(redis.server(0).port()), LateAcknowledgements);
+        late.exec(&["REPLICAOF", "127.0.0.1", &link.port().to_string()]);
+        let daemon = Daemon::builder(&["--redis-mode", "sentinel"])
+            .set("redis", "urls", &redis.sentinel_urls().join(","))
+            .set("redis", "sentinel-master", redis.name())
+            .start();
+        let health_says = async |text: String| {
+            daemon.api().get("/coord/v1/monitoring/health").await.success().to_string().contains(&text)
+        };
+        let address = format!("127.0.0.1:{}", late.port());
+
+        wait_until("it is outside the set", async || health_says(format!("do not wait for {address}")).await)
+            .await;
+        late.exec(&["CONFIG", "SET", "replica-priority", "10"]);
+        wait_until("it is required", async || health_says(format!("wait for {address} although")).await)
+            .await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn replica_that_is_just_in_sync_confirms_a_grant() {
+        let master = RedisServer::start();
+        Stream::create(&Daemon::redis(&master).long_lease().start().api(), "orders", 1, &["g"]).await;
+        let _replica = master.start_distant_replica(Duration::from_millis(1_200));
+        let daemon = Daemon::redis(&master).long_lease().start();
+
+        let handler = |_: Message| std::future::ready(Ok::<(), BoxError>(()));
+        let consumer = consumer_builder(&daemon, &master).start(handler).await.unwrap();
+
+        wait_until("the consumer has the shard", async || consumer.owned_shards().len() == 1).await;
     }
 }

@@ -112,7 +112,7 @@ fn check_seeds(seeds: Range<u64>) {
 
 #[test]
 fn events_survive_generated_faults_in_order() {
-    check_seeds(0..100);
+    check_seeds(0..40);
 }
 
 mod long {
@@ -120,7 +120,7 @@ mod long {
 
     #[test]
     fn events_survive_more_generated_faults_in_order() {
-        check_seeds(100..2_000);
+        check_seeds(40..2_000);
     }
 
     #[test]

@@ -11,6 +11,8 @@ use super::world::World;
 
 /// The seeds of the regular test.
 pub(super) const SEEDS: Range<u64> = 0..600;
+/// How many of them run outside the long tests.
+const QUICK_SEEDS: u64 = 150;
 
 fn run(seed: u64) -> World {
     let mut rng = StdRng::seed_from_u64(seed);
@@ -35,7 +37,16 @@ fn check(seeds: Range<u64>) {
 
 #[test]
 fn random_schedules_keep_every_rule() {
-    check(SEEDS);
+    check(SEEDS.start..QUICK_SEEDS);
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn more_random_schedules_keep_every_rule() {
+        check(QUICK_SEEDS..SEEDS.end);
+    }
 }
 
 #[test]

@@ -70,6 +70,15 @@ mod long {
     fn new_owner_knows_twenty_thousand_declined_keys() {
         super::check_takeover_of_declined_keys(super::Scale { tenants: 1_000, concurrency: 16 });
     }
+
+    #[test]
+    fn other_keys_go_on_beside_a_hundred_thousand_declined_ones() {
+        let declined = |key| Message { end: |_, _| End::Declined(HOUR), ..Message::failing(key) };
+        let messages = (0..100_000).map(declined).chain(healthy_traffic(ONE_STREAM, 20 * SECOND));
+        let mut service = Service::start(Options { shards_per_stream: 4, ..Options::default() }, messages);
+        service.run_for(20 * SECOND);
+        assert!(service.longest_healthy_wait(15 * SECOND) < 100 * MILLISECOND);
+    }
 }
 
 #[test]
@@ -92,15 +101,6 @@ fn change_of_state_shows_within_five_seconds_beside_thousands_of_failing_keys() 
             assert!(row.attempts >= older_attempts.count() as u64, "{row:?}");
         }
     }
-}
-
-#[test]
-fn other_keys_go_on_beside_a_hundred_thousand_declined_ones() {
-    let declined = |key| Message { end: |_, _| End::Declined(HOUR), ..Message::failing(key) };
-    let messages = (0..100_000).map(declined).chain(healthy_traffic(ONE_STREAM, 20 * SECOND));
-    let mut service = Service::start(Options { shards_per_stream: 4, ..Options::default() }, messages);
-    service.run_for(20 * SECOND);
-    assert!(service.longest_healthy_wait(15 * SECOND) < 100 * MILLISECOND);
 }
 
 #[test]

@@ -344,6 +344,10 @@ mod exhaustive {
             }
         }
     }
+}
+
+mod long {
+    use super::*;
 
     /// Loses writes of billing, makes `steps` steps, and loses writes of mail. No group may then have a layout
     /// after that of the 5 shards unless it reads them.

@@ -107,29 +107,6 @@ fn assert_no_error(options: &Options, messages: &[Message]) {
 }
 
 #[test]
-fn release_that_fails_on_the_third_event_of_every_order_pages() {
-    for (rate, orders_between_events) in [(1.5, 1), (6.0, 40), (15.0, 100_000)] {
-        let event = |number: usize| usual(1_000_000 + number / 3 - number % 3 * orders_between_events);
-        let mut messages = steady(rate, 0..END, event);
-        for third in
-            messages.iter_mut().skip(2).step_by(3).filter(|third| third.published_at >= seconds(START))
-        {
-            *third = failing(*third);
-        }
-        assert_pages(Failing, &retrying(), &messages);
-    }
-}
-
-#[test]
-fn failures_of_most_keys_page_despite_a_canary() {
-    for rate in RATES {
-        assert_pages(Failing, &retrying(), &traffic(rate, END, failing_if(|message| message.key % 10 > 0)));
-        let canary = steady(1.0 / 3.0, 0..END, |_| usual(KEYS));
-        assert_pages(Failing, &retrying(), &[traffic(rate, END, failing), canary].concat());
-    }
-}
-
-#[test]
 fn declining_every_message_pages() {
     for rate in RATES {
         assert_pages(Declining, &retrying(), &traffic(rate, END, declined));
@@ -245,40 +222,6 @@ fn outage_pages_with_thin_traffic_and_with_ten_keys() {
 }
 
 #[test]
-fn share_of_heavy_traffic_is_estimated_and_does_not_hide_a_later_outage() {
-    let one_in_ten = failing_if(|message| message.key % 10 == 1);
-    let heavy = steady(10_000.0, 0..3, |number| one_in_ten(usual(KEYS + number)));
-    let messages = [heavy, steady(2.0, START..END, Message::failing)].concat();
-    let mut group = Group::start(&dead_lettering(), &messages);
-    let percent = group.run_until(60).harm.percent;
-    assert!((7..=13).contains(&percent), "{percent}");
-    group.run_until(START + PAGE_WITHIN);
-    assert!(group.is_paging(), "{:?}", group.errors);
-}
-
-#[test]
-fn old_failures_are_no_error_at_night() {
-    let day = traffic(40.0, START, unchanged);
-    assert_no_error(&retrying(), &day);
-    assert_no_error(&Options::with(|settings| settings.retry_for = Some(seconds(120))), &day);
-    let decline_instead =
-        |message: Message| if ALWAYS_FAILING.contains(&message.key) { declined(message) } else { message };
-    assert_no_error(&retrying(), &Vec::from_iter(day.into_iter().map(decline_instead)));
-}
-
-#[test]
-fn five_dead_endpoints_or_one_busy_one_are_no_error() {
-    for (keys, rate) in [(5, 1.0), (1, 20.0)] {
-        let dead = steady(rate, START..END, |number| Message::failing(KEYS + number % keys));
-        for usual_rate in [0.1, 2.0] {
-            let messages = [traffic(usual_rate, END, unchanged), dead.clone()].concat();
-            assert_no_error(&retrying(), &messages);
-            assert_no_error(&dead_lettering(), &messages);
-        }
-    }
-}
-
-#[test]
 fn outage_of_twenty_seconds_does_not_page() {
     let end = |now: Duration, _| if now < seconds(START + 20) { End::Failure } else { End::Success };
     let with_long_delay = Options::with(|settings| {
@@ -367,6 +310,68 @@ mod long {
         let messages = steady(120.0, START..END, |number| declined(slow(number)));
         let mut group = Group::start(&options, &[traffic(10.0, START, unchanged), messages].concat());
         group.run_until(END);
+        assert!(group.is_paging(), "{:?}", group.errors);
+    }
+
+    #[test]
+    fn failures_of_most_keys_page_despite_a_canary() {
+        for rate in RATES {
+            assert_pages(
+                Failing,
+                &retrying(),
+                &traffic(rate, END, failing_if(|message| message.key % 10 > 0)),
+            );
+            let canary = steady(1.0 / 3.0, 0..END, |_| usual(KEYS));
+            assert_pages(Failing, &retrying(), &[traffic(rate, END, failing), canary].concat());
+        }
+    }
+
+    #[test]
+    fn five_dead_endpoints_or_one_busy_one_are_no_error() {
+        for (keys, rate) in [(5, 1.0), (1, 20.0)] {
+            let dead = steady(rate, START..END, |number| Message::failing(KEYS + number % keys));
+            for usual_rate in [0.1, 2.0] {
+                let messages = [traffic(usual_rate, END, unchanged), dead.clone()].concat();
+                assert_no_error(&retrying(), &messages);
+                assert_no_error(&dead_lettering(), &messages);
+            }
+        }
+    }
+
+    #[test]
+    fn old_failures_are_no_error_at_night() {
+        let day = traffic(40.0, START, unchanged);
+        assert_no_error(&retrying(), &day);
+        assert_no_error(&Options::with(|settings| settings.retry_for = Some(seconds(120))), &day);
+        let decline_instead = |message: Message| {
+            if ALWAYS_FAILING.contains(&message.key) { declined(message) } else { message }
+        };
+        assert_no_error(&retrying(), &Vec::from_iter(day.into_iter().map(decline_instead)));
+    }
+
+    #[test]
+    fn release_that_fails_on_the_third_event_of_every_order_pages() {
+        for (rate, orders_between_events) in [(1.5, 1), (6.0, 40), (15.0, 100_000)] {
+            let event = |number: usize| usual(1_000_000 + number / 3 - number % 3 * orders_between_events);
+            let mut messages = steady(rate, 0..END, event);
+            for third in
+                messages.iter_mut().skip(2).step_by(3).filter(|third| third.published_at >= seconds(START))
+            {
+                *third = failing(*third);
+            }
+            assert_pages(Failing, &retrying(), &messages);
+        }
+    }
+
+    #[test]
+    fn share_of_heavy_traffic_is_estimated_and_does_not_hide_a_later_outage() {
+        let one_in_ten = failing_if(|message| message.key % 10 == 1);
+        let heavy = steady(10_000.0, 0..3, |number| one_in_ten(usual(KEYS + number)));
+        let messages = [heavy, steady(2.0, START..END, Message::failing)].concat();
+        let mut group = Group::start(&dead_lettering(), &messages);
+        let percent = group.run_until(60).harm.percent;
+        assert!((7..=13).contains(&percent), "{percent}");
+        group.run_until(START + PAGE_WITHIN);
         assert!(group.is_paging(), "{:?}", group.errors);
     }
 }
