@@ -372,6 +372,9 @@ pub enum InDoubt {
     /// Asking the shards' owners for a retry or a skip.
     #[error("the request may have been stored for some shards; it is safe to repeat it")]
     KeyRequest,
+    /// Erasing the messages of a key or a prefix.
+    #[error("some of the messages may have been erased; it is safe to repeat the erasure")]
+    Erasure,
     /// Repairing the shards of the stream with this prefix.
     #[error(
         "some shards of stream {0} may have been repaired, or may still be; it is safe to repeat the request"

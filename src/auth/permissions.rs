@@ -18,6 +18,8 @@ pub(crate) enum Permission {
     Messages,
     /// Ask about one key, and act on its messages.
     Keys,
+    /// Erase messages. Only administrators may.
+    Erase,
 }
 
 impl Permission {

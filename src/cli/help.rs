@@ -23,7 +23,7 @@ const SECTIONS: [(&str, &[&str]); 6] = [
         ],
     ),
     ("Produce and consume messages", &["sidecar", "relay", "produce", "consume"]),
-    ("Manage stream data", &["streams", "tail", "dlq", "retention", "delete-stream"]),
+    ("Manage stream data", &["streams", "tail", "dlq", "retention", "erase", "delete-stream"]),
     ("Diagnose and recover", &["health", "doctor", "repair", "backup", "restore"]),
 ];
 

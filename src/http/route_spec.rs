@@ -19,6 +19,7 @@ pub(crate) const AUDIT: &str = "audit";
 pub(crate) const HISTORY: &str = "history";
 pub(crate) const PENDING: &str = "pending";
 pub(crate) const SEARCH: &str = "search_messages";
+pub(crate) const ERASE: &str = "erase";
 pub(crate) const REDRIVE: &str = "redrive_dead_letters";
 
 /// Describes a route. Attached to its actix resource as app data.
@@ -119,6 +120,8 @@ pub(crate) enum Access {
     Scrape,
     /// `GET` and `HEAD` require read permission; other methods require write permission.
     Data,
+    /// Changes that only administrators may make.
+    Erase,
     /// Returns message payloads, which requires a permission of its own.
     Messages,
     /// Requires the member permission, unless `security.authenticate-member-api` is false.
@@ -134,6 +137,7 @@ impl Access {
             Access::Public => None,
             Access::Data if self.is_mutation(method) => Some(Permission::Write),
             Access::Data | Access::Scrape => Some(Permission::Read),
+            Access::Erase => Some(Permission::Erase),
             Access::Messages => Some(Permission::Messages),
             Access::Member => Some(Permission::Member),
             Access::Routing => Some(Permission::Routing),
@@ -142,6 +146,6 @@ impl Access {
 
     /// Whether the request is an administrative change, which is rate-limited and audited.
     pub(crate) fn is_mutation(self, method: &Method) -> bool {
-        self == Access::Data && !matches!(*method, Method::GET | Method::HEAD)
+        matches!(self, Access::Data | Access::Erase) && !matches!(*method, Method::GET | Method::HEAD)
     }
 }

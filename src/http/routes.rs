@@ -14,8 +14,8 @@ use super::handlers::{
 use super::middleware::guard::guard;
 use super::openapi::{self, ApiDocs};
 use super::route_spec::{
-    AUDIT, Access, HEALTH, HEARTBEAT, HISTORY, LOGIN, LOGOUT, PENDING, REDRIVE, RouteSpec, SEARCH, Scope,
-    WILL,
+    AUDIT, Access, ERASE, HEALTH, HEARTBEAT, HISTORY, LOGIN, LOGOUT, PENDING, REDRIVE, RouteSpec, SEARCH,
+    Scope, WILL,
 };
 
 const STREAM: &str = "/coord/v1/streams/{p}";
@@ -56,6 +56,7 @@ pub(super) fn table() -> Vec<Route> {
         data("retention", &format!("{STREAM}/retention"))
             .get(streams::retention)
             .post(streams::set_retention),
+        Route::new(ERASE, &format!("{STREAM}/erase"), Access::Erase).post(streams::erase),
         data(REDRIVE, &group("/dead-letters/redrive")).open_to_keys_role().post(streams::change_dead_letters),
         data("purge_dead_letters", &group("/dead-letters/purge")).post(streams::change_dead_letters),
         Route::new("dead_letters", &monitored("/dead-letters"), Access::Messages)

@@ -8,6 +8,8 @@ use base64::engine::general_purpose::STANDARD;
 
 use crate::monitoring::EntryId;
 
+/// The field of a mailbox that lists the requests.
+pub const REQUESTS_FIELD: &str = "requests";
 /// The most bytes in a mailbox's field `requests`, which lists them separated by spaces. A longer one is ignored.
 pub const MAX_REQUESTS_BYTES: usize = 64 * 1_024;
 /// No text in base64 looks like this, because the length of one is a multiple of four.

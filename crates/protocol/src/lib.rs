@@ -31,6 +31,7 @@ pub mod diagnostics;
 pub mod duration;
 mod entry_id;
 pub mod envelope;
+pub mod erasure;
 pub mod error;
 pub mod escape;
 pub mod hash;

@@ -20,7 +20,7 @@ pub use api::drain::{DrainBlocker, DrainStatus, ShardDeletion};
 pub use api::fences::Fences;
 pub use api::manifest::{Manifest, ManifestShard};
 pub use api::node_memory::{MemoryUsage, NodeMemory, PersistenceGap, RedisNodes};
-pub use api::pending::{KeyView, PendingMessages, ShardPending};
+pub use api::pending::{KeyView, MailboxEdit, MailboxField, PendingMessages, ShardPending};
 pub use api::sample::{
     CounterOptions, CounterScope, GroupCounters, GroupSample, SampleOptions, ShardCounters, ShardSample,
     StreamSample,
@@ -28,11 +28,11 @@ pub use api::sample::{
 pub use api::shard_usage::{AcknowledgedRange, ShardSize};
 pub use api::stream_data::{
     AppendError, Appended, DeadLetterAction, DeadLetterChange, DecodedSettings, MAX_COPIED_BYTES, NewMessage,
-    PendingOperation, PendingWork, StreamData, StreamDeletion, StreamSettings, WhenFull,
+    PendingIn, PendingOperation, PendingWork, StreamData, StreamDeletion, StreamSettings, WhenFull,
 };
 pub use api::stream_reads::{
-    GroupView, HistoryPage, KeyMatches, MessagePage, MessageRange, ShardView, StreamMessage, StreamReads,
-    StreamView, Undelivered,
+    GroupView, HistoryPage, KeyFilter, KeyMatches, MessagePage, MessageRange, ShardView, StreamMessage,
+    StreamReads, StreamView, Undelivered,
 };
 pub use api::traits::{
     GroupHistory, GroupIndex, GroupStore, HealthCheck, MessageStore, MetadataStore, StreamAdmin,

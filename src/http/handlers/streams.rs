@@ -1,10 +1,11 @@
-//! Handlers for the stream list, retention, stream deletion and dead letters.
+//! Handlers for the stream list, retention, stream deletion, erasure and dead letters.
 
 use std::collections::BTreeMap;
 
 use actix_web::web::Data;
 use actix_web::{HttpRequest, HttpResponse};
 use rsc_coordinator::{DeadLetterAction, DeadLetterQuery};
+use rsc_protocol::erasure::EraseRequest;
 use rsc_protocol::key_operations::RetryRequest;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::pending::{SkipRequest, SkipResponse};
@@ -78,6 +79,28 @@ pub(crate) async fn delete(
 ) -> Result<HttpResponse, ApiError> {
     let response = state.coordinator.data().delete_stream(&prefix, request).await?;
     record_change(&http, &response, ());
+    Ok(json_response(HttpResponse::Ok(), &response))
+}
+
+/// `POST /streams/{p}/erase`.
+pub(crate) async fn erase(
+    http: HttpRequest,
+    StreamPath(prefix): StreamPath,
+    state: Data<AppState>,
+    JsonBody(request): JsonBody<EraseRequest>,
+) -> Result<HttpResponse, ApiError> {
+    let requested = json!({"selectedBy": [if request.prefix.is_some() { "prefix" } else { "key" }]});
+    record_change(&http, &requested, ());
+    let response = state.coordinator.data().erase(&prefix, request).await?;
+    // The keys and the warnings are message data.
+    let result = &response.result;
+    let counts = json!({
+        "messages": result.messages,
+        "deadLetters": result.dead_letters,
+        "remaining": result.remaining,
+        "isComplete": response.is_complete,
+    });
+    record_change(&http, &requested, counts);
     Ok(json_response(HttpResponse::Ok(), &response))
 }
 

@@ -18,7 +18,7 @@ use crate::http::state::AppState;
 fn is_enforced(access: Access, auth: &Authenticator) -> bool {
     match access {
         Access::Public => false,
-        Access::Data | Access::Messages => auth.is_enabled(),
+        Access::Data | Access::Erase | Access::Messages => auth.is_enabled(),
         Access::Scrape => auth.metrics_require_auth,
         Access::Member | Access::Routing => auth.authenticate_member_api,
     }

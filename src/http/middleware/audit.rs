@@ -22,6 +22,7 @@ use crate::auth::{Caller, Permission};
 use crate::http::error::ApiError;
 use crate::http::extract::names::canonical_path;
 use crate::http::extract::source::client_address;
+use crate::http::route_spec::ERASE;
 use crate::http::state::AppState;
 use crate::services::audit::AuditLog;
 
@@ -107,8 +108,9 @@ impl AuditGuard {
         let Some(entry) = &mut self.entry else { return Ok(()) };
         // A struct would fail on duplicate keys, which would let a caller hide these fields.
         let fields: Value = serde_json::from_slice(body).unwrap_or_default();
-        self.has_message_data = SELECTING_ACTIONS.contains(&entry.action.as_str())
+        let is_selection = SELECTING_ACTIONS.contains(&entry.action.as_str())
             && (!fields["key"].is_null() || !fields["error"].is_null());
+        self.has_message_data = is_selection || entry.action == ERASE;
         // The rest of the body is in the entry, so its hash would confirm a guessed key.
         if !self.has_message_data {
             let hash = digest::digest(&digest::SHA256, body);

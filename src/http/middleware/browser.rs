@@ -44,7 +44,7 @@ pub(super) fn check(
     let is_open_to_rebinding = match access {
         _ if needs_credentials => false,
         // A same-origin `GET` has no header that reveals the browser.
-        Access::Data | Access::Messages => true,
+        Access::Data | Access::Erase | Access::Messages => true,
         // Clients use any name. A browser sends `Origin` with every `POST`.
         Access::Member | Access::Routing => origin.is_some(),
         // Login needs a password, and scrapes return no payloads.

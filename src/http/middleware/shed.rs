@@ -30,7 +30,7 @@ impl<'a> Rank<'a> {
         match route.access {
             Access::Public if route.name == LOGIN => Some(Rank::Client(Flow::Logins)),
             Access::Routing => Some(Rank::Client(Flow::Routing(request.path()))),
-            Access::Public | Access::Scrape | Access::Member => None,
+            Access::Public | Access::Scrape | Access::Member | Access::Erase => None,
             Access::Data if route.name == HEALTH || route.access.is_mutation(request.method()) => None,
             Access::Data | Access::Messages => Some(Rank::Query),
         }

@@ -14,6 +14,7 @@ use rsc_protocol::controls::{
     CancelSeekRequest, ControlsResponse, PauseRequest, ResumeRequest, SeekRequest, SettingsRequest,
 };
 use rsc_protocol::diagnostics::{Assignments, Members};
+use rsc_protocol::erasure::{EraseRequest, EraseResponse};
 use rsc_protocol::instance::{Compatibility, GroupList, Health};
 use rsc_protocol::key_operations::{KeyStatus, RetryRequest, RetryResponse};
 use rsc_protocol::lag::{GroupLag, LagHistory, LagList, RepairRequest, RepairResponse};
@@ -300,6 +301,12 @@ fn operation_doc(id: &str) -> Option<OperationDoc> {
         "lag" => read("List groups by message flow and lag, worst first", schema::<LagList>),
         "group_lag" => read("Get the latest lag sample of each shard, and its problems", schema::<GroupLag>),
         "lag_history" => read("Get a group's lag and rates of the last 15 minutes", schema::<LagHistory>),
+        "erase" => mutation(
+            "Run one step of erasing the messages of a key or a prefix, or of its plan if `dryRun` is true",
+            schema::<EraseRequest>,
+            200,
+            schema::<EraseResponse>,
+        ),
         "repair_shards" => mutation(
             "Recreate missing shard keys and Redis consumer groups, or return a plan if `dryRun` is true",
             schema::<RepairRequest>,
@@ -520,7 +527,7 @@ fn operation_object(
         Access::Public => json!([]),
         // Authentication depends on the configuration.
         Access::Scrape | Access::Member | Access::Routing => json!([{}, {"bearer": []}, {"basic": []}]),
-        Access::Data | Access::Messages => json!([{"bearer": []}, {"basic": []}]),
+        Access::Data | Access::Erase | Access::Messages => json!([{"bearer": []}, {"basic": []}]),
     };
     object
 }

@@ -276,6 +276,7 @@ fn every_mutation_supports_dry_run() {
         "give_up_order",
         "set_retention",
         "delete_stream",
+        "erase",
         "redrive_dead_letters",
         "purge_dead_letters",
     ];

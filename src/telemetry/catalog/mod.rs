@@ -106,7 +106,7 @@ const COORDINATION: &[Metric] = define! {
         "Progress reports ignored because the member did not report owning the shard.";
     Counter rsc_lifecycle_total(operation, outcome)
         "Administrative operations (`create`, `delete`, `scale`, `rollback`, `repair`, `retention`, \
-         `delete_stream`, `redrive`, `purge`, `skip`, `retry`), and failed background passes (`trim`, \
+         `delete_stream`, `erase`, `redrive`, `purge`, `skip`, `retry`), and failed background passes (`trim`, \
          `pending`). Outcomes: `done`, `failed`, `rolled_back`, `in_doubt` (returned an error but may \
          have succeeded).";
     Counter rsc_trimmed_messages_total() "Messages that this instance removed for retention.";

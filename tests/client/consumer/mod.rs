@@ -1,6 +1,7 @@
 //! Tests of the library consumer.
 
 mod connections;
+mod erasure;
 mod exactly_once;
 mod failed_tasks;
 mod failover;

@@ -75,6 +75,13 @@ async fn keys_and_errors_of_changes_need_the_messages_role() {
         audit["entries"].as_array().unwrap()[..21].iter().all(|row| row["entry"]["bodySha256"].is_null())
     );
 
+    let erasure = json!({"prefix": "secret", "requestedBy": "test", "dryRun": true});
+    let erase = async |user| {
+        as_user(&api, Method::POST, "/coord/v1/streams/orders/erase", user, Some(&erasure)).await
+    };
+    erase("ops").await.expect_error(ErrorCode::Forbidden);
+    assert_eq!(erase("root").await.success()["result"]["keys"], json!(["secret"]));
+
     let all = json!({"all": true, "dryRun": true});
     let shown = post("root", "/dead-letters/redrive", all.clone()).await.success();
     assert_eq!(shown["errors"][0]["error"], "secret");

@@ -259,6 +259,8 @@ async fn responses_match_schemas() {
         200,
         &api.get("/coord/v1/monitoring/streams/s/groups/s/pending?key=k").await,
     );
+    let erasure = json!({"prefix": "k", "requestedBy": "test", "dryRun": true});
+    contract.check_as("erase", 200, &api.post(&format!("{root}/s/erase"), &erasure).await);
     let retry = json!({"key": "k", "requestedBy": "test", "dryRun": true});
     contract.check_as("retry", 200, &api.post(&format!("{path}/retry"), &retry).await);
     let backlog = json!({"key": {"base64": "/w=="}, "backlog": true, "requestedBy": "test", "dryRun": true});

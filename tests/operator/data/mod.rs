@@ -5,6 +5,7 @@ mod behind_pending;
 mod dead_letters;
 mod default_retention;
 mod deletion;
+mod erasure;
 mod foreign_keys;
 mod key_requests;
 mod key_search;

@@ -127,6 +127,9 @@ async fn exercise_all_commands(api: &Api, redis: &RedisServer) {
     let seek = json!({"requestedBy": "test", "reason": "test", "to": "earliest"});
     api.post(&format!("{mail}/seek"), &seek).await.success();
     wait_until("the cursor is moved", async || redis.call_count("xgroup|setid") > 0).await;
+    redis.exec(&["XADD", "orders:0", "*", "rsc-key", "k"]);
+    let erasure = json!({"requestedBy": "test", "reason": "test", "key": "k"});
+    api.post(&format!("{root}/erase"), &erasure).await.success();
     let deletion = json!({"requestedBy": "test", "reason": "test", "force": true, "deleteData": true});
     api.delete(root, &deletion).await.success();
     let audit = api.get("/coord/v1/monitoring/audit").await.success();

@@ -122,7 +122,7 @@ copy_keys() {
 }
 
 erase_customer() {
-  STREAM=orders KEY=customer-7 REDIS=$(admin_url "$OLD_PORT")
+  KEY=customer-7 REDIS=$(admin_url "$OLD_PORT")
   publish() {
     printf '%s\tprivate\nkey-1\tpublic\nkey-2\tpublic\n%s\tprivate\n' "$KEY" "$KEY" | (app produce orders)
   }
@@ -137,17 +137,12 @@ erase_customer() {
   rsc delete orders former --from-redis --reason test --yes
   expect '^$' redis-cli -u "$REDIS" --no-auth-warning KEYS '*:former:mailbox'
   app consume orders billing --discard --fail-key "$KEY" &
-  consumer=$!
   eventually "$KEY.*FAILING|FAILING.*$KEY" rsc pending orders billing
   rsc scale orders 1 --reason test --yes
   publish
 
-  block erase-customer 1 >erased
-  ! grep -v ': done$' erased || fail "a key was not erased"
-  grep -q ':billing:mailbox: done$' erased || fail "no mailbox was erased"
-  stop "$consumer"
-  app consume orders billing --discard --fail-key "$KEY" &
-  expect 'found 0 messages|no messages' block erase-customer 2
+  expect '^erased 4 messages and 2 dead letters' rsc erase orders --key "$KEY" --reason test
+  expect 'nothing matches' rsc erase orders --key "$KEY" --reason test
 
   # Both groups finish the other keys, and then the resize.
   (app consume orders stopped --discard --count 4)
@@ -158,7 +153,7 @@ erase_customer() {
   done
   expect 'ok +shards' rsc doctor --config rsc/rsc.toml
 
-  block erase-customer 3
+  block erase-customer 2
   grep -rq key-1 "$OLD_PORT" || fail "the append-only file has no messages"
   ! grep -rlE "$KEY|private" "$OLD_PORT" coordinator.log || fail "the key is still stored"
 }

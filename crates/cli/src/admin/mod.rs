@@ -18,8 +18,8 @@ use api::client::Client;
 use args::CommonArguments;
 pub use commands::problems::step_with_command;
 use commands::{
-    audit, change, controls, create, describe, dlq, events, groups, health, lag, login, migrations, ordering,
-    pending, retry, scale, skip, streams, tail,
+    audit, change, controls, create, describe, dlq, erase, events, groups, health, lag, login, migrations,
+    ordering, pending, retry, scale, skip, streams, tail,
 };
 use error::{CommandError, CommandResult, EXIT_CODES, Exit};
 use output::format::escaped;
@@ -61,6 +61,7 @@ pub enum AdminCommand {
     Streams(streams::StreamsArguments),
     Retention(streams::RetentionArguments),
     DeleteStream(streams::DeleteStreamArguments),
+    Erase(erase::EraseArguments),
     Tail(tail::TailArguments),
     /// List, redrive or purge dead letters
     #[command(subcommand)]
@@ -125,6 +126,7 @@ async fn execute(command: &AdminCommand) -> CommandResult {
         AdminCommand::Streams(arguments) => call(&arguments.common, arguments, streams::streams).await,
         AdminCommand::Retention(arguments) => call(&arguments.common, arguments, streams::retention).await,
         AdminCommand::DeleteStream(arguments) => call(&arguments.common, arguments, streams::delete).await,
+        AdminCommand::Erase(arguments) => call(&arguments.common, arguments, erase::erase).await,
         AdminCommand::Tail(arguments) => call(&arguments.common, arguments, tail::tail).await,
         AdminCommand::Dlq(arguments) => call(arguments.common(), arguments, dlq::dlq).await,
         AdminCommand::Login(arguments) => login::log_in(arguments).await,

@@ -1,6 +1,6 @@
 //! Operations on a stream's messages and shard keys (protocol: "Stream data").
 //!
-//! Each change but a skip or a retry runs under the stream mutex, which keeps the stream's groups and
+//! Each change but a skip, a retry or an erasure runs under the stream mutex, which keeps the stream's groups and
 //! shards fixed.
 
 pub(crate) mod dead_letters;

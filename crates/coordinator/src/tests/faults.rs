@@ -452,6 +452,9 @@ intercepted! {
         prefix: &str, shard: u32, layout: ShardLayout, messages: &[NewMessage], when_full: WhenFull
     ) -> Result<Appended, StoreError>;
     fn delete_messages(key: &str, ids: &[EntryId]) -> Result<(), StoreError>;
+    fn erase(
+        key: &str, fence: Option<&str>, ids: &[EntryId], free: &[rsc_store::PendingIn]
+    ) -> Result<Vec<rsc_store::PendingIn>, StoreError>;
 }
 
 intercepted! {
@@ -470,7 +473,7 @@ intercepted! {
     fn dead_letter_count(group: &GroupKey) -> Result<Option<u64>, StoreError>;
     fn messages(stream_prefix: &str, shard: u32, range: &MessageRange) -> Result<MessagePage, StoreError>;
     fn search(
-        stream_key: &str, partition_key: &[u8], range: &MessageRange, max_bytes: usize
+        stream_key: &str, filter: &rsc_store::KeyFilter<'_>, range: &MessageRange, max_bytes: usize
     ) -> Result<KeyMatches, StoreError>;
 }
 
@@ -508,6 +511,8 @@ intercepted! {
     fn add_requests(
         group: &GroupKey, shard: u32, requests: &[KeyRequest], max_bytes: usize
     ) -> Result<usize, StoreError>;
+    fn mailbox(group: &GroupKey, shard: u32) -> Result<Vec<rsc_store::MailboxField>, StoreError>;
+    fn edit_mailbox(group: &GroupKey, shard: u32, edits: &[rsc_store::MailboxEdit]) -> Result<bool, StoreError>;
     fn retained(group: &GroupKey, shard: u32) -> Result<RetainedKeys, StoreError>;
     fn remove_expired(group: &GroupKey, shard: u32, expired: &[ExpiredRecord]) -> Result<RetainedKeys, StoreError>;
 }

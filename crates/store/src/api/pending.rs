@@ -45,6 +45,17 @@ pub trait PendingMessages: Send + Sync + 'static {
         max_bytes: usize,
     ) -> Result<usize, StoreError>;
 
+    /// Reads the report, the requests and the pages of the key list as they are stored.
+    async fn mailbox(&self, group: &GroupKey, shard: u32) -> Result<Vec<MailboxField>, StoreError>;
+
+    /// Makes each edit whose field is unchanged, also at `maxmemory`. Returns whether all of them were.
+    async fn edit_mailbox(
+        &self,
+        group: &GroupKey,
+        shard: u32,
+        edits: &[MailboxEdit],
+    ) -> Result<bool, StoreError>;
+
     /// Reads the records of the shard's retained keys. A field above 8 MiB is an error.
     async fn retained(&self, group: &GroupKey, shard: u32) -> Result<RetainedKeys, StoreError>;
 
@@ -57,6 +68,24 @@ pub trait PendingMessages: Send + Sync + 'static {
         shard: u32,
         expired: &[ExpiredRecord],
     ) -> Result<RetainedKeys, StoreError>;
+}
+
+/// A field of a mailbox.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MailboxField {
+    /// Its name.
+    pub name: String,
+    /// Its value, or an invalid one if that exceeds the field's limit.
+    pub value: Vec<u8>,
+}
+
+/// A new value for a field of a mailbox.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MailboxEdit {
+    /// The field as it was read.
+    pub field: MailboxField,
+    /// The new value.
+    pub value: String,
 }
 
 /// An atomic view of a group's pending messages in one shard.

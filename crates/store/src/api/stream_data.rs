@@ -119,6 +119,30 @@ pub trait StreamData: Send + Sync + 'static {
 
     /// Deletes messages from the stream at `key`. `ids` must not be empty.
     async fn delete_messages(&self, key: &str, ids: &[EntryId]) -> Result<(), StoreError>;
+
+    /// Deletes those of the ascending `ids` that no group has pending, as if they had never been added
+    /// (protocol: "Erasure"). Returns the groups that have the others. Takes 1 to 500 IDs.
+    ///
+    /// The groups in `free`, from an earlier result, lose these pending entries first, unless the shard's
+    /// `fence` shows that they have had another owner since.
+    async fn erase(
+        &self,
+        key: &str,
+        fence: Option<&str>,
+        ids: &[EntryId],
+        free: &[PendingIn],
+    ) -> Result<Vec<PendingIn>, StoreError>;
+}
+
+/// The messages that [`StreamData::erase`] has kept for one Redis consumer group.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PendingIn {
+    /// The group's name, with invalid UTF-8 replaced.
+    pub consumer_group: String,
+    /// The value of its owner's field in the fence, which is empty if it has none.
+    pub owner: Vec<u8>,
+    /// The pending messages, in ascending order.
+    pub ids: Vec<EntryId>,
 }
 
 /// The fields of a message to append.

@@ -6,7 +6,7 @@ use std::ops::Range;
 use async_trait::async_trait;
 use rsc_group_core::ShardSet;
 use rsc_protocol::monitoring::EntryId;
-use rsc_protocol::{GroupKey, Timestamp};
+use rsc_protocol::{GroupKey, Timestamp, envelope};
 
 use crate::api::drain::DrainBlocker;
 use crate::api::sample::{CounterOptions, SampleOptions, ShardCounters, ShardSample};
@@ -94,15 +94,15 @@ pub trait StreamReads: Send + Sync + 'static {
         range: &MessageRange,
     ) -> Result<MessagePage, StoreError>;
 
-    /// Examines the first entries of `range` in the stream at `stream_key`, and returns those whose
-    /// `rsc-key` is `partition_key`. A message that is larger than a page is shortened.
+    /// Examines the first entries of `range` in the stream at `stream_key`, and returns those that
+    /// `filter` selects. A message that is larger than a page is shortened.
     ///
     /// It stops after `range.limit` entries, or once it has examined `max_bytes`. A key that is not a
     /// stream is empty.
     async fn search(
         &self,
         stream_key: &str,
-        partition_key: &[u8],
+        filter: &KeyFilter<'_>,
         range: &MessageRange,
         max_bytes: usize,
     ) -> Result<KeyMatches, StoreError>;
@@ -201,6 +201,25 @@ pub struct MessagePage {
     pub messages: Vec<StreamMessage>,
     /// Whether another page may follow.
     pub more: bool,
+}
+
+/// Selects messages by their key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct KeyFilter<'a> {
+    /// The key is the value of the first of these fields that a message has.
+    pub fields: Vec<&'a str>,
+    /// The key, or its start.
+    pub text: &'a [u8],
+    /// Whether `text` is only the start.
+    pub is_prefix: bool,
+}
+
+impl<'a> KeyFilter<'a> {
+    /// Selects the messages whose `rsc-key` is `key`.
+    #[must_use]
+    pub fn exact(key: &'a [u8]) -> Self {
+        KeyFilter { fields: vec![envelope::KEY], text: key, is_prefix: false }
+    }
 }
 
 /// The result of [`StreamReads::search`].

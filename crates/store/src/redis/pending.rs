@@ -14,9 +14,9 @@ use rsc_redis::{ConnectionRole, KeyHint, WrongTypeError};
 
 use super::RedisStore;
 use super::fences::damaged_fence;
-use super::reply::{bytes, list, number, optional, parse_id, row, unexpected};
+use super::reply::{bytes, list, number, optional, parse_id, row, text, unexpected};
 use super::scripts::SCRIPTS;
-use crate::api::pending::{KeyView, PendingMessages, ShardPending};
+use crate::api::pending::{KeyView, MailboxEdit, MailboxField, PendingMessages, ShardPending};
 use crate::api::types::StoreError;
 
 #[async_trait]
@@ -132,6 +132,31 @@ impl PendingMessages for RedisStore {
         })?;
         let accepted = usize::try_from(accepted).ok().filter(|accepted| *accepted <= requests.len());
         accepted.ok_or_else(|| unexpected("more requests were accepted than sent"))
+    }
+
+    async fn mailbox(&self, group: &GroupKey, shard: u32) -> Result<Vec<MailboxField>, StoreError> {
+        let mailbox = mailbox_key(group.stream_prefix(), shard, group.consumer_group());
+        let limits = [MAX_REPORT_BYTES.to_string(), MAX_REQUESTS_BYTES.to_string()];
+        let parse_field = |field| {
+            let [name, value] = row(field)?;
+            Ok(MailboxField { name: text(name)?, value: bytes(value)? })
+        };
+        let reply = self.run_bulk(&SCRIPTS.read_mailbox, &[&mailbox], &limits).await?;
+        list(reply)?.into_iter().map(parse_field).collect()
+    }
+
+    async fn edit_mailbox(
+        &self,
+        group: &GroupKey,
+        shard: u32,
+        edits: &[MailboxEdit],
+    ) -> Result<bool, StoreError> {
+        let mailbox = mailbox_key(group.stream_prefix(), shard, group.consumer_group());
+        let mut arguments: Vec<&[u8]> = Vec::new();
+        for MailboxEdit { field, value } in edits {
+            arguments.extend([field.name.as_bytes(), field.value.as_slice(), value.as_bytes()]);
+        }
+        Ok(number(self.run_bulk(&SCRIPTS.edit_mailbox, &[&mailbox], &arguments).await?)? != 0)
     }
 
     async fn retained(&self, group: &GroupKey, shard: u32) -> Result<RetainedKeys, StoreError> {

@@ -12,12 +12,12 @@ use rsc_redis::{ConnectionRole, ServerError, SettingNames};
 
 use super::RedisStore;
 use super::fences::{damaged_fence, layout_arguments};
-use super::reply::{list, number, optional, parse_id, row, text, timestamp, unexpected};
+use super::reply::{bytes, list, number, optional, parse_id, row, text, timestamp, unexpected};
 use super::scripts::SCRIPTS;
 use super::stream_reads::Oversized;
 use super::trim::{join_ids, parse_delivered, parse_trim};
 use crate::api::shard_usage::{AcknowledgedRange, ShardSize};
-use crate::api::stream_data::{AppendError, Appended, NewMessage, StreamData, WhenFull};
+use crate::api::stream_data::{AppendError, Appended, NewMessage, PendingIn, StreamData, WhenFull};
 use crate::api::stream_reads::{MessagePage, MessageRange};
 use crate::api::trim::{DeliveredPage, Trim, TrimScope};
 use crate::api::types::StoreError;
@@ -160,6 +160,30 @@ impl StreamData for RedisStore {
     async fn delete_messages(&self, key: &str, ids: &[EntryId]) -> Result<(), StoreError> {
         let ids: Vec<String> = ids.iter().map(EntryId::to_string).collect();
         self.run_command("delete_messages", key, redis::cmd("XDEL").arg(key).arg(ids)).await.map(|_| ())
+    }
+
+    async fn erase(
+        &self,
+        key: &str,
+        fence: Option<&str>,
+        ids: &[EntryId],
+        free: &[PendingIn],
+    ) -> Result<Vec<PendingIn>, StoreError> {
+        let keys: Vec<&str> = [key].into_iter().chain(fence).collect();
+        let ids = join_ids(ids);
+        let mut arguments = vec![ids.as_bytes()];
+        for group in free {
+            arguments.extend([group.consumer_group.as_bytes(), group.owner.as_slice()]);
+        }
+        let parse_group = |group| {
+            let [name, owner, ids] = row(group)?;
+            Ok(PendingIn {
+                consumer_group: String::from_utf8_lossy(&bytes(name)?).into_owned(),
+                owner: bytes(owner)?,
+                ids: list(ids)?.into_iter().map(parse_id).collect::<Result<_, StoreError>>()?,
+            })
+        };
+        list(self.run_bulk(&SCRIPTS.erase, &keys, &arguments).await?)?.into_iter().map(parse_group).collect()
     }
 }
 

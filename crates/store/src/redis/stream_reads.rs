@@ -20,8 +20,8 @@ use super::stream_admin::parse_blocker;
 use crate::api::sample::{CounterOptions, SampleOptions, ShardCounters, ShardSample};
 use crate::api::stream_data::MAX_COPIED_BYTES;
 use crate::api::stream_reads::{
-    GroupView, HistoryPage, KeyMatches, MessagePage, MessageRange, ShardView, StreamMessage, StreamReads,
-    StreamView, Undelivered,
+    GroupView, HistoryPage, KeyFilter, KeyMatches, MessagePage, MessageRange, ShardView, StreamMessage,
+    StreamReads, StreamView, Undelivered,
 };
 use crate::api::traits::{GroupHistory, MessageStore};
 use crate::api::types::StoreError;
@@ -151,13 +151,15 @@ impl StreamReads for RedisStore {
     async fn search(
         &self,
         stream_key: &str,
-        partition_key: &[u8],
+        filter: &KeyFilter<'_>,
         range: &MessageRange,
         max_bytes: usize,
     ) -> Result<KeyMatches, StoreError> {
         let limits = [max_bytes.to_string(), MAX_PAGE_BYTES.to_string()];
         let texts = range_arguments(range).into_iter().chain(limits);
-        let arguments: Vec<Vec<u8>> = texts.map(String::into_bytes).chain([partition_key.to_vec()]).collect();
+        let mut arguments: Vec<Vec<u8>> = texts.map(String::into_bytes).collect();
+        arguments.extend([filter.text.to_vec(), if filter.is_prefix { b"1" } else { b"0" }.to_vec()]);
+        arguments.extend(filter.fields.iter().map(|name| name.as_bytes().to_vec()));
         let reply = self.run_bulk(&SCRIPTS.search, &[stream_key], &arguments).await?;
         let [examined, last_examined, more, entries] = row(reply)?;
         Ok(KeyMatches {

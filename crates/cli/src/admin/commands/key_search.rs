@@ -4,10 +4,6 @@
 //! therefore collected first. Those that exceed the memory limit are dropped, and fetched again when it
 //! is their turn.
 
-use std::io::{self, IsTerminal};
-use std::time::{Duration, Instant};
-
-use indicatif::{ProgressBar, ProgressDrawTarget, ProgressFinish, ProgressStyle};
 use rsc_process::log_writer::print_line;
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::monitoring::{EntryId, FieldText};
@@ -20,10 +16,8 @@ use super::tail::{BUFFER_BYTES, PAGE_SIZE, format_without_epoch, time_of};
 use crate::admin::api::client::{Client, monitoring_path};
 use crate::admin::error::CommandResult;
 use crate::admin::output::format::{escaped, wire_name};
+use crate::admin::output::progress::Progress;
 use crate::admin::output::screen::Screen;
-
-/// The time between two progress lines, if standard error is not a terminal.
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A search for the messages of one key.
 pub(super) struct KeySearch<'a> {
@@ -54,7 +48,8 @@ impl KeySearch<'_> {
             return Ok(self.step(None, 1).await?.follow);
         }
         let mut progress = Progress::new();
-        let (pages, last) = self.collect(None, count, |response| progress.show(response)).await?;
+        let (pages, last) =
+            self.collect(None, count, |response| progress.show(progress_text(response))).await?;
         drop(progress);
         let printed = self.print_pages(pages).await?;
         let mut found = format!("found {}", pluralize(printed, "message"));
@@ -210,31 +205,7 @@ impl KeySearch<'_> {
     }
 }
 
-/// Reports on standard error how far a search has got.
-struct Progress {
-    /// `None` if standard error is not a terminal.
-    line: Option<ProgressBar>,
-    printed_at: Instant,
-}
-
-impl Progress {
-    fn new() -> Self {
-        let line = io::stderr().is_terminal().then(|| {
-            ProgressBar::with_draw_target(None, ProgressDrawTarget::stderr())
-                .with_style(ProgressStyle::default_spinner())
-                .with_finish(ProgressFinish::AndClear)
-        });
-        Progress { line, printed_at: Instant::now() }
-    }
-
-    fn show(&mut self, response: &SearchResponse) {
-        let SearchResponse { scanned, total, shards, .. } = response;
-        let text = format!("searched {scanned} of {} in {}", pluralize(*total, "message"), shards.describe());
-        if let Some(line) = &self.line {
-            line.set_message(text);
-        } else if self.printed_at.elapsed() >= PROGRESS_INTERVAL {
-            print_line(&text);
-            self.printed_at = Instant::now();
-        }
-    }
+fn progress_text(response: &SearchResponse) -> String {
+    let SearchResponse { scanned, total, shards, .. } = response;
+    format!("searched {scanned} of {} in {}", pluralize(*total, "message"), shards.describe())
 }

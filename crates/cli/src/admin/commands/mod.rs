@@ -6,6 +6,7 @@ pub(crate) mod controls;
 pub(crate) mod create;
 pub(crate) mod describe;
 pub(crate) mod dlq;
+pub(crate) mod erase;
 pub(crate) mod events;
 pub(crate) mod groups;
 pub(crate) mod health;

@@ -30,7 +30,7 @@ pub(super) const MAX_REQUESTER_CHARS: usize = 200;
 /// The number of messages that one script checks or stores.
 pub(super) const BATCH_SIZE: usize = 1_000;
 /// Requests about single messages must leave room for one to skip a backlog.
-const MAX_LIST_BYTES: usize = MAX_REQUESTS_BYTES / 4 * 3;
+pub(super) const MAX_LIST_BYTES: usize = MAX_REQUESTS_BYTES / 4 * 3;
 
 /// The requests about single messages of one shard.
 pub(super) struct ShardRequests {

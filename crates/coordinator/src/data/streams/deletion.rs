@@ -216,7 +216,7 @@ pub(super) async fn is_being_written(
 /// Returns the shard keys that belong to the stream (protocol: "Managed keys").
 ///
 /// A stream in the memory store has none.
-pub(super) async fn find_shards(
+pub(in crate::data) async fn find_shards(
     storage: &Storage,
     prefix: &str,
     stream: &Stream,

@@ -165,7 +165,8 @@ impl ShardState {
     pub(crate) fn history_from(&self) -> Option<Timestamp> {
         let is_trimmed = self.backlog.is_some_and(|backlog| backlog.entries_added > Some(backlog.length));
         let start = self.first_id.or(self.last_generated_id).filter(|_| is_trimmed);
-        let last_gap = start.max(self.max_deleted_id.filter(|id| *id > EntryId::MIN))?;
+        // An erasure leaves `0-1` in a shard without other deletions.
+        let last_gap = start.max(self.max_deleted_id.filter(|id| id.milliseconds > 0))?;
         Some(Timestamp::from_millis(i64::try_from(last_gap.milliseconds).ok()?))
     }
 

@@ -8,7 +8,7 @@ use rsc_protocol::monitoring::{EntryId, Message};
 use rsc_protocol::pending::{KeyReport, MAX_REPORTED_KEYS, shorten_error, shorten_key};
 use rsc_protocol::search::{KeyMessage, MessageState};
 use rsc_protocol::{GroupKey, envelope};
-use rsc_store::{KeyView, MessageRange, StoreError, StreamMessage};
+use rsc_store::{KeyFilter, KeyView, MessageRange, StoreError, StreamMessage};
 
 use super::Search;
 use super::cursor::{Note, Notes, Position};
@@ -141,7 +141,10 @@ async fn reported_of_key(
         with_key.iter().filter(|row| row.key == short_key).map(|row| row.id).collect();
     let stream_key = shard_key(search.group.key.stream_prefix(), shard);
     for row in without_key.iter().filter(|row| row.queue_length > 1).take(MAX_REPORTED_KEYS) {
-        let matches = search.messages.search(&stream_key, key, &MessageRange::only(row.id), 1).await?;
+        let matches = search
+            .messages
+            .search(&stream_key, &KeyFilter::exact(key), &MessageRange::only(row.id), 1)
+            .await?;
         ids.extend(matches.messages.first().map(|message| message.id));
     }
     Ok(ids)

@@ -8,7 +8,7 @@ use rsc_protocol::envelope;
 use rsc_protocol::keys::{dead_letter_key, shard_key};
 use rsc_protocol::monitoring::{EntryId, Message};
 use rsc_protocol::search::{KeyMessage, MessageStatus};
-use rsc_store::{KeyMatches, MessageRange, StoreError, StreamMessage};
+use rsc_store::{KeyFilter, KeyMatches, MessageRange, StoreError, StreamMessage};
 use tokio::time::Instant;
 
 use super::Search;
@@ -201,8 +201,8 @@ impl<'a> Step<'a> {
         range: &MessageRange,
         max_bytes: usize,
     ) -> Result<KeyMatches, StoreError> {
-        let key = self.search.query.key.as_slice();
-        let matches = self.search.messages.search(stream_key, key, range, max_bytes).await?;
+        let filter = KeyFilter::exact(&self.search.query.key);
+        let matches = self.search.messages.search(stream_key, &filter, range, max_bytes).await?;
         self.progress.scanned = self.progress.scanned.saturating_add(matches.examined);
         Ok(matches)
     }

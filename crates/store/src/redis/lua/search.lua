@@ -2,7 +2,8 @@
 -- It writes nothing. Follows shorten.lua.
 -- KEYS: 1 shard or dead-letter stream
 -- ARGV: 1 XRANGE or XREVRANGE, 2 first ID, 3 last ID, 4 entries to examine, 5 bytes to examine,
--- 6 the size above which an entry is shortened, 7 the partition key
+-- 6 the size above which an entry is shortened, 7 the partition key, 8 '1' if that is only its start,
+-- then the fields that can have the key, of which an entry's first counts
 -- Returns { entries examined, the last ID among them or nil, 1 if more may follow, entries }. Each
 -- entry is { ID, fields, omitted bytes }.
 
@@ -11,7 +12,11 @@
 local MAX_BATCH_SIZE = 16
 
 local max_entries, max_bytes, page_bytes = tonumber(ARGV[4]), tonumber(ARGV[5]), tonumber(ARGV[6])
-local wanted_key = ARGV[7]
+local wanted_key, is_prefix = ARGV[7], ARGV[8] == '1'
+local rank_of_field = {}
+for i = #ARGV, 9, -1 do
+  rank_of_field[ARGV[i]] = i
+end
 if redis.call('TYPE', KEYS[1]).ok ~= 'stream' then
   return { 0, false, 0, {} }
 end
@@ -29,13 +34,17 @@ while true do
     local id, fields = batch[i][1], batch[i][2]
     local size = #fields * TEXT_OVERHEAD
     -- If a field is repeated, its last value counts, as it does for consumers.
-    local key
+    local key, key_rank = nil, #ARGV
     for j = 1, #fields, 2 do
       local name, value = fields[j], fields[j + 1]
       size = size + #name + #value
-      if name == 'rsc-key' then
-        key = value
+      local rank = rank_of_field[name]
+      if rank and rank <= key_rank then
+        key, key_rank = value, rank
       end
+    end
+    if key and is_prefix then
+      key = string.sub(key, 1, #wanted_key)
     end
     if key == wanted_key then
       local omitted = false

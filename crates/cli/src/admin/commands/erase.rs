@@ -1,0 +1,163 @@
+//! `rsc erase`.
+
+use clap::builder::NonEmptyStringValueParser;
+use clap::{ArgGroup, Args};
+use reqwest::Method;
+use rsc_protocol::erasure::{EraseResponse, ErasureFields, ErasureHolder, ErasureResult};
+use rsc_protocol::monitoring::FieldText;
+use rsc_protocol::pluralize;
+use serde_json::json;
+
+use super::mutation::{Mutation, print_warnings};
+use super::selection::{key_text, parse_base64_key, parse_key};
+use crate::admin::api::client::{Client, ResponseBody};
+use crate::admin::args::{ChangeArguments, CommonArguments};
+use crate::admin::error::{CommandError, CommandResult};
+use crate::admin::output::format::escaped;
+use crate::admin::output::progress::Progress;
+use crate::admin::output::screen::Screen;
+use crate::admin::prompt::confirm;
+
+/// Erase the messages of one key, or of all keys with a prefix.
+///
+/// It removes them from the stream's current and removed shards, from the dead letters of current and
+/// deleted groups, and from the consumers' reports. Messages that are published after the plan stay. It
+/// cannot be undone, and needs --reason and the ADMIN role.
+///
+/// It succeeds only if no consumer can still start one of the messages. Otherwise it says which one has
+/// them, and fails. It is safe to repeat, also after an interruption.
+#[derive(Args, Clone, Debug)]
+#[command(group = ArgGroup::new("keys").args(["key", "key_base64", "prefix"]).required(true))]
+pub struct EraseArguments {
+    /// The stream
+    #[arg(value_name = "STREAM")]
+    stream: String,
+    /// Erase the messages with exactly this key
+    #[arg(long, value_name = "KEY", value_parser = parse_key)]
+    key: Option<FieldText>,
+    /// Like --key, for a key that is not UTF-8
+    #[arg(long, value_name = "BASE64", value_parser = parse_base64_key)]
+    key_base64: Option<FieldText>,
+    /// Erase the messages whose keys start with this literal text, such as customer-7:
+    #[arg(long, value_name = "PREFIX", value_parser = NonEmptyStringValueParser::new())]
+    prefix: Option<String>,
+    /// Take the key from this field, in a message that has it, instead of rsc-key
+    #[arg(long, value_name = "FIELD", value_parser = NonEmptyStringValueParser::new())]
+    key_field: Option<String>,
+    #[command(flatten)]
+    change: ChangeArguments,
+    #[command(flatten)]
+    pub(crate) common: CommonArguments,
+}
+
+pub(crate) async fn erase(client: &Client, screen: &Screen, arguments: &EraseArguments) -> CommandResult {
+    let change = &arguments.change;
+    change.require_reason("an erasure keeps no copies of the messages")?;
+    let mut confirmed = None;
+    if change.dry_run || change.needs_confirmation() {
+        let plan = run_steps(client, arguments, true, None).await?;
+        if change.dry_run || is_empty(&plan.value.result) {
+            return print(screen, arguments, &plan);
+        }
+        let mut summary = describe(arguments, &plan.value);
+        summary.extend(plan.value.warnings.iter().map(|warning| format!("warning: {warning}")));
+        confirm(&summary)?;
+        confirmed = plan.value.confirm_with;
+    }
+    let response = run_steps(client, arguments, false, confirmed).await?;
+    print(screen, arguments, &response)?;
+    if response.value.is_complete {
+        return Ok(());
+    }
+    let remaining = pluralize(response.value.result.remaining, "message");
+    let message = format!("the erasure is incomplete: consumers may still have {remaining}");
+    Err(CommandError::failed(message).with_hint("run the command again once they have let go"))
+}
+
+/// Sends the request until its last step, and returns that step's response.
+async fn run_steps(
+    client: &Client,
+    arguments: &EraseArguments,
+    dry_run: bool,
+    mut fields: Option<ErasureFields>,
+) -> CommandResult<ResponseBody<EraseResponse>> {
+    let EraseArguments { stream, key, key_base64, prefix, key_field, change, .. } = arguments;
+    let mut progress = Progress::new();
+    loop {
+        let has_begun = fields.as_ref().is_some_and(|fields| fields.progress.is_some());
+        let body = json!({
+            "key": key.as_ref().or(key_base64.as_ref()),
+            "prefix": prefix,
+            "keyField": key_field,
+            "until": fields.as_ref().map(|fields| &fields.until),
+            "progress": fields.as_ref().map(|fields| &fields.progress),
+        });
+        let mutation = Mutation { method: Method::POST, path: &["streams", stream, "erase"], body };
+        let mut response = match mutation.request::<EraseResponse>(client, change, dry_run).await {
+            Err(error) if has_begun && !dry_run => {
+                return Err(error.with_hint("the erasure is incomplete, so run the command again"));
+            }
+            response => response?,
+        };
+        fields = response.value.continue_with.take();
+        if fields.is_none() {
+            return Ok(response);
+        }
+        let result = &response.value.result;
+        let examined = result.examined.min(result.total);
+        let total = pluralize(result.total, "message");
+        progress.show(format!("searched {examined} of {total}, and found {}", result.found()));
+    }
+}
+
+fn print(
+    screen: &Screen,
+    arguments: &EraseArguments,
+    response: &ResponseBody<EraseResponse>,
+) -> CommandResult {
+    if screen.is_json() {
+        screen.json(&response.text)?;
+    } else {
+        let note = if arguments.change.dry_run { "dry run, nothing was changed: " } else { "" };
+        let lines = describe(arguments, &response.value);
+        let lines: Vec<String> = lines.iter().map(|line| escaped(line)).collect();
+        screen.print(&format!("{note}{}", lines.join("\n")))?;
+    }
+    print_warnings(&response.value.warnings);
+    Ok(())
+}
+
+fn is_empty(result: &ErasureResult) -> bool {
+    result.found() == 0 && result.reports == 0
+}
+
+fn describe(arguments: &EraseArguments, response: &EraseResponse) -> Vec<String> {
+    let stream = &arguments.stream;
+    let result = &response.result;
+    if is_empty(result) {
+        let examined = pluralize(result.examined, "message");
+        let mut lines = vec![format!("nothing matches among {examined} of stream {stream}")];
+        if arguments.prefix.is_none() {
+            lines.push("- --key is a whole key; for all keys that start with it, use --prefix".to_owned());
+        }
+        if arguments.key_field.is_none() {
+            lines.push("- if a producer puts the key in a field of its own, use --key-field".to_owned());
+        }
+        return lines;
+    }
+    let verb = if response.dry_run { "would erase" } else { "erased" };
+    let messages = pluralize(result.messages, "message");
+    let dead_letters = pluralize(result.dead_letters, "dead letter");
+    let mut lines = vec![format!("{verb} {messages} and {dead_letters} from stream {stream}")];
+    if arguments.prefix.is_some() && !result.keys.is_empty() {
+        let keys: Vec<String> = result.keys.iter().map(key_text).collect();
+        lines.push(format!("- the keys include {}", keys.join(", ")));
+    }
+    if result.reports > 0 {
+        lines.push(format!("- {verb} their keys and errors from {}", pluralize(result.reports, "report")));
+    }
+    for ErasureHolder { stream_key, consumer_group, id, cause } in &result.holders {
+        lines.push(format!("- group {consumer_group} still has {stream_key} {id}: {cause}"));
+    }
+    lines
+}

@@ -1,0 +1,178 @@
+//! Has the groups let go of pending messages, and then deletes them.
+//!
+//! A pending message may be in a consumer's memory. Only the shard's owner can drop it there, so it gets a
+//! request. The coordinator acknowledges the message itself only in a shard that is free.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use rsc_actors::error::Result;
+use rsc_actors::storage::retained;
+use rsc_group_core::{Group, ShardSet};
+use rsc_protocol::erasure::ErasureHolder;
+use rsc_protocol::key_requests::{BacklogRequest, Disposal, KeyRequest};
+use rsc_protocol::keys::fence_key;
+use rsc_protocol::monitoring::EntryId;
+use rsc_protocol::{ErrorCode, GroupKey};
+use rsc_store::PendingIn;
+use tokio::time::Instant;
+
+use super::matching::Match;
+use super::{Source, Step};
+use crate::data::keys::requests::{MAX_DURATION, MAX_LIST_BYTES, POLL_INTERVAL, follows_requests};
+use crate::data::stream::failed;
+use crate::stream::groups::load_group;
+
+/// How long a page waits while no group lets go of a message. An owner reads its requests once per second,
+/// and then waits for the key's running call.
+const MAX_STALL: Duration = Duration::from_secs(10);
+const MAX_LISTED_HOLDERS: usize = 100;
+
+/// Who may have the pending messages of a Redis consumer group.
+enum Consumers {
+    /// The shard is free, or the group has been deleted.
+    Nobody,
+    /// The members of a group, in this shard.
+    Members(Box<Group>, u32),
+    /// Another application, or the members of a group whose metadata is unusable.
+    Unknown,
+}
+
+impl Step {
+    /// Deletes `matches`, which must not be empty. Returns how many of them remain.
+    pub(super) async fn erase(&self, source: &Source, matches: &[Match]) -> Result<usize> {
+        let key = source.key(&self.prefix);
+        let fence = match source {
+            Source::Shard(shard) => Some(fence_key(&self.prefix, *shard)),
+            Source::DeadLetters(_) => None,
+        };
+        let mut ids: Vec<EntryId> = matches.iter().map(|found| found.id).collect();
+        let mut free: Vec<PendingIn> = Vec::new();
+        let mut progress_at = Instant::now();
+        loop {
+            let kept = self.data.storage.messages()?.erase(&key, fence.as_deref(), &ids, &free).await;
+            let kept = kept.map_err(failed("erase messages", &key))?;
+            let kept_ids: BTreeSet<EntryId> = kept.iter().flat_map(|group| &group.ids).copied().collect();
+            if kept_ids.is_empty() {
+                return Ok(0);
+            }
+            if kept_ids.len() < ids.len() {
+                progress_at = Instant::now();
+            }
+            ids = kept_ids.into_iter().collect();
+
+            free.clear();
+            let mut holders = Vec::new();
+            for pending in kept {
+                let consumers = self.consumers_of(source, &pending.consumer_group).await?;
+                if let Consumers::Members(group, shard) = &consumers {
+                    let requests = self.requests_for(matches, &pending.ids);
+                    // Those that find no room are sent again in the next round.
+                    self.data.add_requests(&group.key, *shard, &requests, MAX_LIST_BYTES).await?;
+                }
+                match consumers {
+                    Consumers::Nobody => free.push(pending),
+                    _ => holders.push((pending, consumers)),
+                }
+            }
+            // A call that runs for an hour must not delay each page that has a later message of its key.
+            let is_known = free.is_empty()
+                && holders.iter().all(|(pending, _)| self.is_listed(&key, &pending.consumer_group));
+            let is_late = self.data.must_stop(self.deadline + MAX_DURATION);
+            if is_known || is_late || progress_at.elapsed() >= MAX_STALL {
+                for (pending, consumers) in &holders {
+                    self.list_holder(&key, pending, consumers).await?;
+                }
+                return Ok(ids.len());
+            }
+            if free.is_empty() {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        }
+    }
+
+    /// The caller must have read the group's owner from the fence before this.
+    async fn consumers_of(&self, source: &Source, name: &str) -> Result<Consumers> {
+        let (Source::Shard(shard), Ok(key)) = (source, GroupKey::new(&self.prefix, name)) else {
+            return Ok(Consumers::Unknown);
+        };
+        let group = match load_group(&self.data.catalog, &key).await {
+            Ok(group) => group,
+            Err(error) if error.code == ErrorCode::GroupNotFound && self.stream.keys.has_group(name) => {
+                return Ok(Consumers::Nobody);
+            }
+            Err(error) if error.code == ErrorCode::RedisUnavailable => return Err(error),
+            Err(_) => return Ok(Consumers::Unknown),
+        };
+        let is_free = retained::are_free(&self.data.storage, &group, &ShardSet::from_iter([*shard])).await;
+        if is_free.map_err(failed("read retained keys", &self.prefix))? {
+            return Ok(Consumers::Nobody);
+        }
+        Ok(Consumers::Members(Box::new(group), *shard))
+    }
+
+    /// Returns the requests that make an owner let go of the `pending` ones among `matches`.
+    ///
+    /// A discard also covers the key's later pages, so none of their messages starts meanwhile. Where it would
+    /// cover too much, or the owner may not know the key, the message becomes a dead letter, which is erased
+    /// in turn.
+    fn requests_for(&self, matches: &[Match], pending: &[EntryId]) -> Vec<KeyRequest> {
+        let request_for = |found: &Match| match found.backlog_end {
+            Some(last_id) => KeyRequest::SkipBacklog(BacklogRequest {
+                key: found.key.clone(),
+                last_id,
+                disposal: Disposal::Discard,
+                cancels_call: false,
+            }),
+            None => KeyRequest::Skip { id: found.id, requester: self.requester.clone() },
+        };
+        let pending_matches = matches.iter().filter(|found| pending.binary_search(&found.id).is_ok());
+        pending_matches.map(request_for).collect::<BTreeSet<_>>().into_iter().collect()
+    }
+
+    fn is_listed(&self, stream_key: &str, consumer_group: &str) -> bool {
+        let progress = self.progress.lock();
+        let mut listed = progress.result.holders.iter();
+        listed.any(|holder| holder.stream_key == stream_key && holder.consumer_group == consumer_group)
+    }
+
+    async fn list_holder(&self, stream_key: &str, pending: &PendingIn, consumers: &Consumers) -> Result<()> {
+        let Some(&id) = pending.ids.first() else { return Ok(()) };
+        if self.is_listed(stream_key, &pending.consumer_group) {
+            return Ok(());
+        }
+        let cause = match consumers {
+            Consumers::Members(group, shard) => self.why_members_keep(group, *shard, &pending.ids).await?,
+            Consumers::Nobody | Consumers::Unknown => {
+                "its consumers cannot be told, because the coordinator does not manage the group or cannot \
+                 read its metadata; have them acknowledge the messages"
+                    .to_owned()
+            }
+        };
+        let consumer_group = pending.consumer_group.clone();
+        let mut progress = self.progress.lock();
+        let holders = &mut progress.result.holders;
+        if holders.len() < MAX_LISTED_HOLDERS {
+            holders.push(ErasureHolder { stream_key: stream_key.to_owned(), consumer_group, id, cause });
+        }
+        Ok(())
+    }
+
+    async fn why_members_keep(&self, group: &Group, shard: u32, ids: &[EntryId]) -> Result<String> {
+        let Some(owner) = group.owners().get(&shard).copied() else {
+            return Ok("a call may still be running in the shard's former owner; wait for it".to_owned());
+        };
+        let report = self.data.storage.messages()?.blocked(&group.key, shard).await;
+        let report = report.map_err(failed("read blocked keys", &self.prefix))?;
+        if !follows_requests(group, owner, report.as_ref()) {
+            return Ok(format!(
+                "member {owner:?} cannot be told, because its client follows no requests; stop it"
+            ));
+        }
+        let mut rows = report.iter().flat_map(|report| &report.keys);
+        Ok(match rows.find(|row| row.state.is_in_handler() && ids.contains(&row.id)) {
+            Some(row) => format!("a call is still running for {} in member {owner:?}; wait for it", row.id),
+            None => format!("member {owner:?} has not dropped the messages; see rsc pending"),
+        })
+    }
+}

@@ -1,0 +1,97 @@
+//! `rsc erase` on a stream without consumers.
+
+use rsc_protocol::erasure::EraseResponse;
+use rsc_testkit::Stream;
+use serde_json::{Value, json};
+
+use super::Fixture;
+
+const ERASE: &str = "/coord/v1/streams/orders/erase";
+
+impl Fixture {
+    /// Returns the last value of each entry of the stream at `key`.
+    fn last_values(&self, key: &str) -> Vec<String> {
+        let entries: Vec<(String, Vec<String>)> = self.redis.query(&["XRANGE", key, "-", "+"]);
+        entries.into_iter().map(|(_, mut fields)| fields.pop().unwrap()).collect()
+    }
+
+    /// Sends one step of erasing the key `k`, with further `fields`.
+    async fn erase_step(&self, mut fields: Value) -> EraseResponse {
+        fields["key"] = "k".into();
+        fields["requestedBy"] = "test".into();
+        fields["reason"] = "test".into();
+        self.daemon.api().post(ERASE, &fields).await.parse()
+    }
+}
+
+#[tokio::test]
+async fn erases_a_prefix_in_every_state_and_nothing_else() {
+    let fixture = Fixture::new().await;
+    Stream::create(&fixture.daemon.api(), "orders:eu", 1, &["g"]).await;
+    for key in ["a7:acknowledged", "a7:pending", "a70:1", "a7:unread", "b"] {
+        fixture.exec(&format!("XADD orders:0 * rsc-key {key}"));
+    }
+    fixture.exec("XREADGROUP GROUP billing gone COUNT 1 NOACK STREAMS orders:0 >");
+    fixture.exec("XREADGROUP GROUP billing gone COUNT 2 STREAMS orders:0 >");
+    fixture.exec("XREADGROUP GROUP mail gone COUNT 2 STREAMS orders:0 >");
+    fixture.exec("XADD orders:eu:0 * rsc-key a7:1");
+    fixture.exec("XADD orders:billing:dlq * rsc-stream orders:0 rsc-id 1-0 rsc-key a70:1");
+    fixture.exec("XADD orders:billing:dlq * rsc-stream orders:1 rsc-id 1-0 rsc-field-key a7:1");
+    fixture.exec("XADD orders:mail:dlq * rsc-stream orders:0 rsc-id 1-0 rsc-key a7:1");
+    fixture.expect("delete orders mail", 0, &[]).await;
+
+    let plan = ["would erase 3 messages and 2 dead letters", "a7:acknowledged, a7:pending, a7:unread"];
+    fixture.expect("erase orders --prefix a7: --dry-run", 0, &plan).await;
+    fixture.expect("erase orders --prefix a7 --dry-run", 0, &["4 messages", "such as \"a70\""]).await;
+    fixture.expect("erase orders --key a7 --reason r", 0, &["nothing matches", "use --prefix"]).await;
+    fixture.expect("erase orders --prefix * --reason r", 0, &["nothing matches"]).await;
+    fixture.expect("erase orders --prefix a7:", 2, &["--reason is required"]).await;
+    fixture.expect("erase order --prefix a7: --reason r", 3, &["STREAM_NOT_FOUND"]).await;
+    assert_eq!(fixture.length("orders:0"), 5);
+
+    fixture
+        .expect("erase orders --prefix a7: --reason r", 0, &["erased 3 messages and 2 dead letters"])
+        .await;
+    assert_eq!(fixture.last_values("orders:0"), ["a70:1", "b"]);
+    assert_eq!(fixture.last_values("orders:billing:dlq"), ["a70:1"]);
+    assert_eq!((fixture.length("orders:mail:dlq"), fixture.length("orders:eu:0")), (0, 1));
+    let pending: Vec<redis::Value> = fixture.redis.query(&["XPENDING", "orders:0", "billing", "-", "+", "9"]);
+    assert_eq!(pending.len(), 1);
+
+    let seek = fixture.rsc("seek orders billing --to earliest --dry-run").await.expect_success();
+    assert!(!format!("{seek:?}").contains("history"), "{seek:?}");
+    let audit = fixture.rsc("audit --output json").await.expect_success().stdout;
+    assert!(audit.contains("\"erase\"") && !audit.contains("a7:"), "{audit}");
+    assert!(!fixture.daemon.log().contains("a7:"));
+}
+
+#[tokio::test]
+async fn plan_spares_later_messages_but_not_later_copies() {
+    let fixture = Fixture::new().await;
+    fixture.exec("XADD orders:0 1-0 rsc-key k data early");
+    let plan = fixture.erase_step(json!({"dryRun": true})).await;
+    assert!(!plan.is_complete);
+
+    fixture.exec("XADD orders:0 2-0 rsc-key k data late");
+    fixture.exec("XADD orders:billing:dlq * rsc-stream orders:0 rsc-id 1-0 rsc-key k data early");
+    fixture.expect("dlq redrive orders billing --all", 0, &[]).await;
+    fixture.exec("XADD orders:mail:dlq * rsc-stream orders:0 rsc-id 1-0 rsc-key k data early");
+    fixture.exec("XADD orders:mail:dlq * rsc-stream orders:0 rsc-id 2-0 rsc-key k data late");
+
+    let response = fixture.erase_step(json!(plan.confirm_with)).await;
+    assert!(response.is_complete);
+    assert_eq!((response.result.messages, response.result.dead_letters), (2, 1));
+    assert_eq!([fixture.last_values("orders:0"), fixture.last_values("orders:1")].concat(), ["late"]);
+    assert_eq!(fixture.last_values("orders:mail:dlq"), ["late"]);
+}
+
+#[tokio::test]
+async fn key_field_comes_before_the_routing_key_and_a_full_redis_is_no_obstacle() {
+    let fixture = Fixture::new().await;
+    for fields in ["customer 7", "rsc-key 7", "rsc-key order-1 customer 7", "rsc-key 7 customer 8"] {
+        fixture.exec(&format!("XADD orders:1 * {fields}"));
+    }
+    fixture.exec("CONFIG SET maxmemory 1");
+    fixture.expect("erase orders --key 7 --key-field customer --reason r", 0, &["erased 3 messages"]).await;
+    assert_eq!(fixture.last_values("orders:1"), ["8"]);
+}
