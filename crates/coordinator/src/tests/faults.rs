@@ -505,6 +505,7 @@ intercepted! {
     fn pending(group: &GroupKey, shard: u32, ids: &[EntryId]) -> Result<ShardPending, StoreError>;
     fn blocked(group: &GroupKey, shard: u32) -> Result<Option<ShardReport>, StoreError>;
     fn key_view(group: &GroupKey, shard: u32, key: &[u8]) -> Result<KeyView, StoreError>;
+    fn open_requests(group: &GroupKey, shard: u32) -> Result<Vec<KeyRequest>, StoreError>;
     fn add_requests(
         group: &GroupKey, shard: u32, requests: &[KeyRequest], max_bytes: usize
     ) -> Result<usize, StoreError>;

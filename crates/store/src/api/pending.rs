@@ -33,6 +33,9 @@ pub trait PendingMessages: Send + Sync + 'static {
     /// Reads the shard's report, its requests and one key's page of its key list. Returns no payload.
     async fn key_view(&self, group: &GroupKey, shard: u32, key: &[u8]) -> Result<KeyView, StoreError>;
 
+    /// Reads the shard's requests that have not ended, the oldest first.
+    async fn open_requests(&self, group: &GroupKey, shard: u32) -> Result<Vec<KeyRequest>, StoreError>;
+
     /// Appends `requests` to the shard's list while it stays within `max_bytes`, also at `maxmemory`.
     ///
     /// Returns how many of them, from the first one on, are now in the list or have already ended. Also

@@ -112,6 +112,14 @@ impl PendingMessages for RedisStore {
         })
     }
 
+    async fn open_requests(&self, group: &GroupKey, shard: u32) -> Result<Vec<KeyRequest>, StoreError> {
+        let key = shard_key(group.stream_prefix(), shard);
+        let mailbox = mailbox_key(group.stream_prefix(), shard, group.consumer_group());
+        let reply =
+            self.run_bulk(&SCRIPTS.open_requests, &[&key, &mailbox], &[group.consumer_group()]).await?;
+        Ok(parse_requests(&String::from_utf8_lossy(&bytes(reply)?)))
+    }
+
     async fn add_requests(
         &self,
         group: &GroupKey,

@@ -72,6 +72,7 @@ scripts! {
     pending: lua!("groups", "drain", "pending"),
     blocked: [KEY_LIST_LUA, lua!("blocked")].concat().leak(),
     key_view: [KEY_LIST_LUA, lua!("groups", "drain", "large", "envelope", "requests", "key_view")].concat().leak(),
+    open_requests: lua!("groups", "drain", "envelope", "requests", "open_requests"),
     add_requests: lua!("groups", "drain", "envelope", "requests", "add_requests"),
     retained_keys: lua!("retained_keys"),
     poll_retained: POLL_RETAINED_LUA,
