@@ -18,6 +18,9 @@ const UNLIMITED_WARNING: &str = "warning: the coordinator will not limit the cha
 const OLD_COORDINATOR_HINT: &str = "the plan was accepted, so its confirmation has probably reached a \
      coordinator of version 0.10, which cannot limit a change to a plan; nothing was changed, so run the \
      command again once all coordinators are upgraded";
+/// How often a command plans without asking anyone. Behind a load balancer, each confirmation can reach a
+/// coordinator of another version than its plan did.
+const MAX_UNASKED_PLANS: u32 = 5;
 
 /// A request without its `requestedBy`, `reason` and `dryRun` fields.
 pub(super) struct Mutation<'a> {
@@ -118,13 +121,14 @@ impl Mutation<'_> {
 
     /// Has the user confirm a dry run, and sends the request with its `confirmWith`.
     ///
-    /// If the plan is outdated by then, the user is asked about the new one.
+    /// If the plan is outdated or has expired by then, the user is asked about the new one.
     async fn plan_and_send<P: DeserializeOwned, T: DeserializeOwned>(
         &self,
         client: &Client,
         change: &ChangeArguments,
         review: impl Fn(P) -> CommandResult<Outcome>,
     ) -> CommandResult<Planned<T>> {
+        let mut unasked_plans = 0;
         loop {
             let plan = self.plan(client, change).await?;
             let outcome = review(plan.value)?;
@@ -132,7 +136,9 @@ impl Mutation<'_> {
                 return Ok(Planned::Empty { outcome, response: plan.text });
             }
             let confirm_with: Map<String, Value> = field_of(&plan.text, "confirmWith");
-            if !outcome.is_harmless {
+            if outcome.is_harmless {
+                unasked_plans += 1;
+            } else {
                 let is_limited = outcome.names_its_target || !confirm_with.is_empty();
                 let mut summary = outcome.into_summary(&plan.text);
                 summary.extend((!is_limited).then(|| UNLIMITED_WARNING.to_owned()));
@@ -145,7 +151,9 @@ impl Mutation<'_> {
             }
             let confirmed = Mutation { method: self.method.clone(), path: self.path, body };
             match confirmed.request(client, change, false).await {
-                Err(error) if error.code == Some(ErrorCode::PlanOutdated) => {
+                Err(error)
+                    if error.code == Some(ErrorCode::PlanOutdated) && unasked_plans < MAX_UNASKED_PLANS =>
+                {
                     print_line(&escaped(&error.message));
                 }
                 Err(error) if has_new_field && error.code == Some(ErrorCode::InvalidRequest) => {
