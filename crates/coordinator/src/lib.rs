@@ -23,7 +23,7 @@
 //! | `memory` | [Memory] | Warning of a Redis that fills up, and marking full shards |
 //! | `data` | [DataOperations] | Retention, stream deletion, dead letters and shard repair |
 //! | `resize` | [Resizes] | Changing a stream's shard count |
-//! | `admin` | | Validating and running admin requests |
+//! | `admin` | | Validating and running admin requests, and checking their plans |
 //! | `query` | [Queries], [StreamReader], [Routing] | Reads that bypass the actors |
 //! | `health` | [Health] | The state of the store |
 //! | `stream` | | The groups, keys and mutex of a stream |

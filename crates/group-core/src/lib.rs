@@ -96,7 +96,7 @@ pub use engine::error::{CommandError, ControlError, StepError};
 pub use engine::event::{DecisionStats, Transition};
 pub use engine::lifecycle;
 pub use engine::long_poll::{LongPolls, ParkedHeartbeat};
-pub use engine::plan::check_plan;
+pub use engine::plan::{check_bounds, check_plan, plan_covering, plan_of_deletion};
 pub use engine::response::response_without_group;
 pub use engine::{decide, decide_with_long_polls};
 pub use invariants::{Validator, Violation, validate_transition};

@@ -66,6 +66,9 @@ pub mod dead_letter {
     /// The key of a message without `rsc-key`, which its consumer has taken from another field.
     pub const FIELD_KEY: &str = "rsc-field-key";
 
+    /// How the [`ERROR`] of a skipped message starts. The requester follows.
+    pub const SKIPPED_BY: &str = "skipped by ";
+
     const HEADER_FIELDS: [&str; 6] = [STREAM, ID, DELIVERIES, GROUP, ERROR, FIELD_KEY];
 
     type Fields<T> = [(T, T)];

@@ -160,7 +160,7 @@ error_codes! {
     /// The wait may have ended, or an earlier request ended it. `rsc describe` shows whether the
     /// group is waiting for another resize.
     GroupNotWaiting = ("GROUP_NOT_WAITING", 409, Reread),
-    /// The request confirms a plan, but would now change something else or destroy more.
+    /// The request confirms a plan that has expired, or would now change something else or destroy more.
     ///
     /// Nothing was changed. Repeat the dry run, check the new plan, and send its `confirmWith`.
     PlanOutdated = ("PLAN_OUTDATED", 409, Reread),

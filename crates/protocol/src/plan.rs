@@ -2,13 +2,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use ring::digest;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::Timestamp;
 use crate::controls::Position;
 use crate::entry_id::EntryId;
 use crate::search::MessageRef;
+
+/// For how long a plan that traffic can outgrow can be confirmed, in milliseconds.
+pub const PLAN_LIFETIME_MS: u64 = 5 * 60 * 1_000;
 
 /// The request fields that limit the real request to what its dry run has shown. Send all of them unchanged.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -42,11 +47,13 @@ impl From<PlanLimit> for Box<Confirmation> {
 
 /// The basis of a plan, and the most that it destroys. A request beyond it gets `PLAN_OUTDATED`.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct PlanLimit {
-    /// A fingerprint of the facts that must not change. Traffic and heartbeats do not affect it.
-    pub state: String,
+    /// An opaque record of what the plan covers, and of its time.
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
+    #[serde(serialize_with = "encode_basis", deserialize_with = "decode_basis")]
+    pub state: PlanBasis,
     /// Whether the plan deletes a group that has live members.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_members: bool,
@@ -58,13 +65,71 @@ pub struct PlanLimit {
     pub last_ids: Option<BTreeSet<MessageRef>>,
 }
 
-impl PlanLimit {
-    /// Returns a limit that only requires `facts` to stay the same.
+/// What a later request needs to tell whether an administrator has changed anything that a plan covers.
+///
+/// It is sent as one string. A coordinator of another version then finds the plan outdated, whereas it
+/// would reject an unknown field as a mistake of the caller.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct PlanBasis {
+    /// The [`fingerprint`] of the operation and of the state that only administrators change. Empty if
+    /// this version cannot read the plan.
+    pub fingerprint: String,
+    /// For a plan that removes messages, the mark of each group by its name.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub marks: BTreeMap<String, GroupMark>,
+    /// The time of Redis at which the state was read.
+    pub read_at: Timestamp,
+    /// Whether the plan expires [`PLAN_LIFETIME_MS`] after that.
+    pub expires: bool,
+}
+
+/// A group's dead letters and skips at the time of a plan.
+///
+/// Skips, redrives and purges change no metadata, so they are found by a comparison with this.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct GroupMark {
+    /// The newest entry of the dead-letter stream, or the lowest ID if there is none.
+    pub last_id: EntryId,
+    /// The stream had at least this many entries up to `last_id`.
+    pub length: u64,
+    /// The [`fingerprint`] of the skips that an owner has yet to carry out.
+    pub open_skips: String,
+}
+
+/// Returns a short hash of `facts`, which is never empty.
+#[must_use]
+pub fn fingerprint(facts: &impl Serialize) -> String {
+    let hash = digest::digest(&digest::SHA256, &serde_json::to_vec(facts).unwrap_or_default());
+    hash.as_ref().iter().take(8).map(|byte| format!("{byte:02x}")).collect()
+}
+
+fn encode_basis<S: Serializer>(basis: &PlanBasis, serializer: S) -> Result<S::Ok, S::Error> {
+    let json = serde_json::to_vec(basis).map_err(serde::ser::Error::custom)?;
+    serializer.serialize_str(&URL_SAFE_NO_PAD.encode(json))
+}
+
+fn decode_basis<'de, D: Deserializer<'de>>(deserializer: D) -> Result<PlanBasis, D::Error> {
+    let text = String::deserialize(deserializer)?;
+    let json = URL_SAFE_NO_PAD.decode(text).unwrap_or_default();
+    Ok(serde_json::from_slice(&json).unwrap_or_default())
+}
+
+impl PlanBasis {
+    /// Returns whether the plan is too old at `now`. A clock that has jumped back does not prolong it.
     #[must_use]
-    pub fn of(facts: &impl Serialize) -> Self {
-        let hash = digest::digest(&digest::SHA256, &serde_json::to_vec(facts).unwrap_or_default());
-        let state = hash.as_ref().iter().take(8).map(|byte| format!("{byte:02x}")).collect();
-        PlanLimit { state, has_members: false, max_messages: None, last_ids: None }
+    pub fn has_expired(&self, now: Timestamp) -> bool {
+        self.expires && now.since(self.read_at).unsigned_abs() > PLAN_LIFETIME_MS
+    }
+}
+
+impl PlanLimit {
+    /// Sets whether the plan expires. It must if traffic can make the change destroy more than it shows.
+    #[must_use]
+    pub fn with_expiry(mut self, can_be_outgrown: bool) -> Self {
+        self.state.expires = can_be_outgrown;
+        self
     }
 
     /// Limits the change to the messages up to an ID in each shard.
@@ -80,12 +145,9 @@ impl PlanLimit {
         self.last_ids.iter().flatten().map(|last| (last.shard_index, last.id)).collect()
     }
 
-    /// Describes how the `current` plan goes beyond this confirmed one, if it does.
+    /// Describes how the members or messages of the `current` plan go beyond this confirmed one, if they do.
     #[must_use]
     pub fn exceeded_by(&self, current: &PlanLimit) -> Option<&'static str> {
-        if current.state != self.state {
-            return Some("has changed");
-        }
         if current.has_members && !self.has_members {
             return Some("has got live members");
         }

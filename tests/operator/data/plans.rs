@@ -62,7 +62,7 @@ impl Planned<'_> {
 }
 
 #[tokio::test]
-async fn seek_gives_up_nothing_beyond_its_plan() {
+async fn seek_gives_up_nothing_beyond_its_plan_and_outdates_others() {
     let fixture = Fixture::new().await;
     let path = format!("{BILLING}/seek");
     fixture.fill("orders:0", 5);
@@ -77,14 +77,19 @@ async fn seek_gives_up_nothing_beyond_its_plan() {
     fixture.exec("XADD orders:0 2-0 n later");
     fixture.exec("XADD orders:1 2-0 n later");
     fixture.exec("XGROUP SETID orders:1 billing $");
+    let retention = fixture.plan("POST", &format!("{STREAM}/retention"), json!({"windowMs": 0})).await;
     let impact = seek.confirm().await.success()["impact"].take();
     assert_eq!((&impact["skipped"], &impact["replayed"]), (&json!(2), &json!(0)));
     fixture.wait_for_end_of_seek().await;
     assert_eq!([fixture.cursor("orders:0"), fixture.cursor("orders:1")], ["1-5", "2-0"]);
+    // The seek has ended, and has made messages trimmable that no handler has seen.
+    retention.expect_outdated("has changed").await;
 
     let replay = fixture.plan("POST", &path, json!({"to": "earliest"})).await;
     fixture.stream.scale(3).await;
-    replay.expect_outdated("other shards").await;
+    replay.expect_outdated("has changed").await;
+    // The first reply may have been lost, and the seek has nothing left to skip.
+    assert_eq!(seek.confirm().await.success()["impact"]["skipped"], 0);
 }
 
 #[tokio::test]
@@ -174,7 +179,10 @@ async fn no_plan_overwrites_a_newer_setting() {
         let outdated = fixture.plan("POST", &path, planned.clone()).await;
         fixture.send("POST", &path, meanwhile).await.success();
         outdated.expect_outdated("has changed").await;
-        fixture.plan("POST", &path, planned).await.confirm().await.success();
+        let current = fixture.plan("POST", &path, planned).await;
+        current.confirm().await.success();
+        // The first reply may have been lost.
+        current.confirm().await.success();
     }
 
     fixture.exec("XGROUP DESTROY orders:0 mail");

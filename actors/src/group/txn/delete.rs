@@ -4,10 +4,9 @@
 
 use std::time::Duration;
 
-use rsc_group_core::{Command, StoreVersion, Tombstone, check_plan, lifecycle};
+use rsc_group_core::{Command, StoreVersion, Tombstone, check_plan, lifecycle, plan_of_deletion};
 use rsc_protocol::Timestamp;
 use rsc_protocol::admin::{DeleteGroupRequest, GroupResponse};
-use rsc_protocol::plan::PlanLimit;
 use rsc_store::confirmed;
 
 use super::context::{Txn, TxnOutcome};
@@ -96,11 +95,8 @@ async fn attempt(
         },
         Err(key) => plan_unusable(storage, txn, key, request.force, lock.now).await?,
     };
-    // Without usable metadata, the response has only what this instance happens to remember.
-    let readable = plan.expected.as_ref().map(|_| &plan.response);
-    let has_members = readable.is_some_and(|group| group.live_members > 0);
-    let facts = (readable.map(|group| group.created_at), request.from_redis);
-    let limit = PlanLimit { has_members, ..PlanLimit::of(&facts) };
+    let readable = txn.state.cache.valid().filter(|_| plan.expected.is_some());
+    let limit = plan_of_deletion(readable.map(|stored| &stored.group), request.from_redis, lock.now);
     if request.dry_run {
         let response = GroupResponse { confirm_with: Some(limit.into()), ..*plan.response };
         return Ok(Deletion::Planned(Box::new(response)));

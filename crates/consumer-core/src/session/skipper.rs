@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rsc_protocol::backoff::Backoff;
+use rsc_protocol::envelope::dead_letter::SKIPPED_BY;
 use rsc_protocol::key_requests::{BacklogRequest, Disposal, KeyRequest};
 use rsc_protocol::monitoring::EntryId;
 
@@ -327,8 +328,8 @@ fn backlog_requests(requests: &[KeyRequest]) -> impl Iterator<Item = &BacklogReq
 
 fn to_dead_letter(slot: &Slot, requester: &str) -> DeadLetter {
     let error = match &slot.failure {
-        Some(failure) => format!("skipped by {requester}: {}", failure.error),
-        None => format!("skipped by {requester}"),
+        Some(failure) => format!("{SKIPPED_BY}{requester}: {}", failure.error),
+        None => format!("{SKIPPED_BY}{requester}"),
     };
     DeadLetter { entry: Arc::clone(&slot.entry), deliveries: slot.attempts.count, error: error.into() }
 }

@@ -8,7 +8,7 @@ use rsc_actors::error::{CoordinatorError, Result};
 use rsc_actors::storage::catalog::Presence;
 use rsc_group_core::{Command, CommandError, ControlChange, ControlError, ShardSet, check_plan};
 use rsc_protocol::controls::{
-    CancelSeekRequest, Controls, ControlsResponse, Pause, PauseRequest, ResumeRequest, SeekImpact,
+    CancelSeekRequest, Controls, ControlsResponse, Pause, PauseRequest, Position, ResumeRequest, SeekImpact,
     SeekRequest, SettingsRequest,
 };
 use rsc_protocol::plan::{Confirmation, PlanLimit};
@@ -71,7 +71,7 @@ pub(crate) struct ControlPlan {
 }
 
 pub(crate) async fn plan(admin: &GroupAdmin, key: &GroupKey, request: ControlRequest) -> Result<ControlPlan> {
-    let (dry_run, confirmed) = request.check_common_fields()?;
+    let (dry_run, mut confirmed) = request.check_common_fields()?;
     let settings = &admin.storage.settings;
     let (group, now) = match admin.catalog.presence(key).await? {
         Presence::Healthy { group, now, .. } => (*group, now),
@@ -103,16 +103,21 @@ pub(crate) async fn plan(admin: &GroupAdmin, key: &GroupKey, request: ControlReq
         controls.seek = Some(started.clone());
     }
     let command = Command::Control(Box::new(change));
-    let mut limit = command.plan_limit(&group);
+    let mut limit = command.plan_limit(&group, now);
     let mut to = None;
     if let Some((seek, impact)) = controls.seek.as_ref().zip(impact) {
         // A plan that says "at least" sets no limit.
         let is_unbounded = dry_run && impact.is_at_least && impact.skipped > 0;
-        limit = limit.up_to(seek.cursors.clone());
+        // The cursors bound what is skipped, but a replay grows while the group goes on.
+        limit = limit.up_to(seek.cursors.clone()).with_expiry(seek.to != Position::Latest);
         limit.max_messages = (!is_unbounded).then_some(impact.skipped);
         to = Some(seek.to);
-        // The actor checks the metadata again when it commits, but reads no shards.
-        check_plan(confirmed.as_ref(), &limit, format!("group {key}"))?;
+        // A seek that changes nothing may be the repetition of one whose reply was lost.
+        if impact.skipped > 0 || impact.replayed > 0 || impact.is_at_least {
+            check_plan(confirmed.as_ref(), &limit, format!("group {key}"))?;
+        }
+        // The actor reads no shards, so it commits only if the group is still as it was counted here.
+        confirmed = confirmed.is_some().then(|| limit.clone());
         if impact.skipped > 0 && !dry_run {
             require_reason(&seek_reason, "the seek skips unprocessed messages")?;
         }

@@ -206,13 +206,14 @@ impl GroupAdmin {
         let group = load_group(&self.catalog, key).await?;
         blocked::ensure_writable(&self.health, std::slice::from_ref(&group)).await?;
         let evicted = Evicted::preview(&group, member_id)?;
+        let now = self.storage.redis_time(&key.hash_tag()).await?;
         let warnings = group.warnings.iter().filter(|warning| warning.member_id == member_id);
         Ok(EvictResponse {
             warnings: warnings
                 .map(|warning| format!("{}; {}", warning.message(&group), warning.hint()))
                 .collect(),
             dry_run: true,
-            confirm_with: Some(command.plan_limit(&group).into()),
+            confirm_with: Some(command.plan_limit(&group, now).into()),
             ..evict_response(key, member_id, &evicted)
         })
     }

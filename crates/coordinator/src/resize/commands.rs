@@ -6,7 +6,7 @@ use rsc_actors::error::{CoordinatorError, InDoubt, Result};
 use rsc_actors::storage::provision::{check_provision, provision};
 use rsc_actors::{Actors, WatchStream};
 use rsc_group_core::resize::{creation_time, next_epoch};
-use rsc_group_core::{Group, Layouts, Migration, MigrationSpec, MigrationStep, ShardSet, check_plan};
+use rsc_group_core::{Group, Layouts, Migration, MigrationSpec, MigrationStep, ShardSet};
 use rsc_protocol::names::check_stream_prefix;
 use rsc_protocol::resize::{
     MigrationKind, MigrationResponse, MigrationState, NOOP, Retire, RollbackNote, RollbackRequest, ScalePlan,
@@ -233,10 +233,8 @@ async fn scale_locked(
         Decision::Noop => return Ok(noop(prefix, target, &groups)),
         Decision::Resume(running) => (running.resharding_id.clone(), running.from_shard_count),
         Decision::Start => {
-            if request.plan.is_some() {
-                let current = dry_run::scale_limit(resizes, prefix, &groups, request).await?;
-                check_plan(request.plan.as_ref(), &current, format!("stream {prefix}"))?;
-            }
+            let coverage = dry_run::scale_coverage(prefix, &groups, request);
+            coverage.check(&resizes.storage, request.plan.as_ref()).await?;
             let spec = new_migration(resizes, prefix, &groups, target, request).await?;
             let id = prepare(resizes, prefix, &groups, spec).await?;
             (id, groups[0].shard_count)
@@ -449,12 +447,13 @@ async fn roll_back_locked(
         // After lost writes, the addressed group may lack the record until the stream is reconciled.
         let has_record = migrations().any(|(found, _)| found.key == *group);
         let current = resizes.migration(if has_record { group } else { &first.key }, id).await?;
-        let confirm_with = Some(dry_run::layout_limit(&groups).into());
+        let limit = dry_run::rollback_coverage(prefix, &groups).plan(&resizes.storage).await?;
+        let confirm_with = Some(limit.into());
         let migration = MigrationResponse { dry_run: true, warnings, confirm_with, ..current };
         return Ok(RollbackOutcome { migration, is_repeat });
     }
     if !is_repeat {
-        check_plan(request.plan.as_ref(), &dry_run::layout_limit(&groups), format!("stream {prefix}"))?;
+        dry_run::rollback_coverage(prefix, &groups).check(&resizes.storage, request.plan.as_ref()).await?;
         // The forecast has read every shard, which can take most of the mutex's lifetime.
         stream_lock::renew(&resizes.storage, prefix, token).await?;
         let note = RollbackNote {

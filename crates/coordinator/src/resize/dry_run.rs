@@ -1,17 +1,17 @@
-//! Dry runs of scale requests, and the limits that their plans set.
+//! Dry runs of scale requests, and what the plans of resizes and rollbacks cover.
 
-use std::collections::BTreeMap;
-
-use rsc_actors::error::{CoordinatorError, Result};
+use rsc_actors::error::Result;
 use rsc_actors::storage::provision::check_provision;
 use rsc_group_core::{Group, ShardSet, resize as planning};
 use rsc_protocol::ShardRef;
-use rsc_protocol::plan::{Confirmation, PlanLimit};
-use rsc_protocol::resize::{MigrationKind, Retire, ScalePlan, ScaleRequest};
+use rsc_protocol::plan::Confirmation;
+use rsc_protocol::resize::{MigrationKind, ScalePlan, ScaleRequest};
+use serde_json::json;
 
 use super::commands::{Decision, decide, new_migration};
 use super::drain::group_names;
 use super::{Resizes, key_order};
+use crate::admin::plan::Coverage;
 
 /// Describes the effect of a scale request, and lists the preconditions that would reject it.
 pub(super) async fn plan(
@@ -46,7 +46,7 @@ pub(super) async fn plan(
     let to_drain = read.minus(&wanted);
     let routing_ttl_ms = groups.iter().map(|group| group.max_routing_cache_ttl_ms).max().unwrap_or(0);
     let deprecated_after = request.deprecated_after.map(|deadline| deadline.resolve(now));
-    let plan = Some(scale_limit(resizes, prefix, groups, request).await?);
+    let plan = Some(scale_coverage(prefix, groups, request).plan(&resizes.storage).await?);
     Ok(ScalePlan {
         deprecated_after,
         confirm_with: Some(Box::new(Confirmation { plan, deprecated_after, ..Confirmation::default() })),
@@ -69,31 +69,23 @@ pub(super) async fn plan(
     })
 }
 
-/// Returns what the plan of a scale request is based on.
-pub(super) async fn scale_limit(
-    resizes: &Resizes,
-    prefix: &str,
-    groups: &[Group],
+/// A resize loses no message, because it deletes a shard only once all groups have finished it.
+pub(super) fn scale_coverage<'a>(
+    prefix: &'a str,
+    groups: &'a [Group],
     request: &ScaleRequest,
-) -> Result<PlanLimit> {
-    // A replay window keeps the messages of the shards that the resize deletes.
-    let mut window_of_deleted = None;
-    if request.retire == Some(Retire::Delete) {
-        let failed = |error| CoordinatorError::store_logged(&error, "read the replay window", prefix);
-        let settings = resizes.storage.store.stream_settings(prefix).await.map_err(failed)?;
-        window_of_deleted = Some(settings.unwrap_or_default().retention());
-    }
-    Ok(PlanLimit::of(&(layout_limit(groups).state, request.target_shard_count, window_of_deleted)))
+) -> Coverage<'a> {
+    let operation = json!(["scale", request.target_shard_count, request.retire]);
+    Coverage { prefix, groups: groups.iter().collect(), operation, removes_messages: false }
 }
 
-/// Returns a limit that another group, resize or rollback breaks, but not the progress of a drain.
-pub(super) fn layout_limit(groups: &[Group]) -> PlanLimit {
-    let facts = groups.iter().map(|group| {
-        let latest = group.migrations_by_age().pop();
-        let latest = latest.map(|migration| (&migration.resharding_id, migration.state.is_rollback()));
-        (group.key.consumer_group(), (group.created_at, group.shard_count, latest))
-    });
-    PlanLimit::of(&facts.collect::<BTreeMap<_, _>>())
+pub(super) fn rollback_coverage<'a>(prefix: &'a str, groups: &'a [Group]) -> Coverage<'a> {
+    Coverage {
+        prefix,
+        groups: groups.iter().collect(),
+        operation: json!("rollback"),
+        removes_messages: false,
+    }
 }
 
 /// Fails if the migration could not provision `shards`.

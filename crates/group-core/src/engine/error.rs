@@ -37,6 +37,8 @@ pub enum CommandError {
     Control { group: GroupKey, cause: ControlError },
     #[error("{subject} {change} since the plan, so nothing was changed")]
     PlanOutdated { subject: String, change: &'static str },
+    #[error("the plan for {subject} {cause}, so nothing was changed")]
+    PlanUnusable { subject: String, cause: &'static str },
 }
 
 /// The reason why a group's controls cannot be changed.
@@ -111,7 +113,7 @@ impl CommandError {
         match self {
             Self::GroupFull { .. } | Self::MembersTooLarge { .. } => ErrorCode::GroupMaxSizeReached,
             Self::MemberNotFound { .. } => ErrorCode::NotFound,
-            Self::PlanOutdated { .. } => ErrorCode::PlanOutdated,
+            Self::PlanOutdated { .. } | Self::PlanUnusable { .. } => ErrorCode::PlanOutdated,
             Self::EvictDuringCorrection { .. } | Self::DeleteDuringCorrection { .. } => {
                 ErrorCode::MetadataSyncInProgress
             }
@@ -148,7 +150,7 @@ impl CommandError {
                 "use shorter member IDs and names, or raise coordination.max-members-per-group"
             }
             Self::MemberNotFound { .. } => "check the group's members",
-            Self::PlanOutdated { .. } => "check the new plan",
+            Self::PlanOutdated { .. } | Self::PlanUnusable { .. } => "check the new plan",
             Self::EvictDuringCorrection { .. } | Self::DeleteDuringCorrection { .. } => {
                 "try again after its members have synchronised"
             }

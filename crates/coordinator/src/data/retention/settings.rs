@@ -7,16 +7,17 @@ use futures_util::StreamExt;
 use rsc_actors::error::{CoordinatorError, InDoubt, Result};
 use rsc_actors::storage::Storage;
 use rsc_actors::storage::catalog::Catalog;
-use rsc_group_core::check_plan;
 use rsc_protocol::ShardRef;
 use rsc_protocol::plan::PlanLimit;
 use rsc_protocol::streams::{
     Retention, RetentionHoldReason, RetentionHolder, RetentionRequest, RetentionResponse,
 };
 use rsc_store::{MutexToken, StreamSettings, Trim, TrimHolder};
+use serde_json::json;
 
 use super::sweep::{KeyProtection, Sweeps};
 use super::trim_shard::{ShardTrim, scope, trim_shards, trimmed_shards};
+use crate::admin::plan::Coverage;
 use crate::admin::validate::check_request;
 use crate::data::DataOperations;
 use crate::data::stream::{Stream, failed};
@@ -95,7 +96,10 @@ async fn preview_and_store(
     let RetentionRequest { requested_by, reason, dry_run, plan, .. } = request;
     let stream = load_changeable(&data.catalog, prefix).await?;
     let current = stream.settings.retention();
-    let confirm_with = dry_run.then(|| plan_limit(&stream, retention).into());
+    let mut confirm_with = None;
+    if dry_run {
+        confirm_with = Some(coverage(prefix, &stream, retention).plan(&data.storage).await?.into());
+    }
     let response = RetentionResponse {
         dry_run,
         confirm_with,
@@ -124,12 +128,14 @@ async fn load_changeable(catalog: &Catalog, prefix: &str) -> Result<Stream> {
     Ok(stream)
 }
 
-/// Ties a plan to the setting that it replaces, and to the groups that hold messages back.
-///
-/// It does not limit the number of messages, because a window goes on trimming them.
-fn plan_limit(stream: &Stream, requested: Retention) -> PlanLimit {
-    let groups = stream.readable_groups().map(|group| (group.key.consumer_group(), group.created_at));
-    PlanLimit::of(&(Vec::from_iter(groups), stream.settings.retention(), requested))
+/// The plan sets no bound on the number of messages, because a window goes on trimming them.
+fn coverage<'a>(prefix: &'a str, stream: &'a Stream, requested: Retention) -> Coverage<'a> {
+    Coverage {
+        prefix,
+        groups: stream.readable_groups().collect(),
+        operation: json!(["retention", requested]),
+        removes_messages: requested.window_ms.is_some(),
+    }
 }
 
 /// Stores the setting and returns the previous one.
@@ -141,8 +147,11 @@ async fn store(
     confirmed: Option<&PlanLimit>,
 ) -> Result<Retention> {
     let stream = load_changeable(catalog, prefix).await?;
-    check_plan(confirmed, &plan_limit(&stream, retention), format!("stream {prefix}"))?;
     let previous = stream.settings.retention();
+    // A request that changes nothing may be the repetition of one whose reply was lost.
+    if previous != retention {
+        coverage(prefix, &stream, retention).check(&catalog.storage, confirmed).await?;
+    }
     // Only a retention pass needs the names of the groups.
     let groups = match retention.window_ms {
         Some(_) => stream.groups.into_keys().collect(),

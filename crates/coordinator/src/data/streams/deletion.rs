@@ -5,7 +5,7 @@
 //! abandoned if the stream has a newer group, or an unreadable one that the deletion did not list as
 //! such.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -13,7 +13,7 @@ use rsc_actors::Request;
 use rsc_actors::error::{CoordinatorError, InDoubt, Result};
 use rsc_actors::runtime::time::millis;
 use rsc_actors::storage::Storage;
-use rsc_group_core::{ShardSet, StoreVersion, check_plan, lifecycle};
+use rsc_group_core::{ShardSet, StoreVersion, check_bounds, lifecycle};
 use rsc_protocol::admin::DeleteGroupRequest;
 use rsc_protocol::keys::{dead_letter_key, shard_key};
 use rsc_protocol::monitoring::EntryId;
@@ -24,8 +24,10 @@ use rsc_store::{
     GroupView, MessageRange, MutexToken, ShardView, StreamDeletion, StreamSettings, StreamView,
     report_progress,
 };
+use serde_json::json;
 
 use super::removal::reject_retained_jobs;
+use crate::admin::plan::Coverage;
 use crate::admin::validate::{check_request, require_reason};
 use crate::data::DataOperations;
 use crate::data::stream::{MAX_IN_FLIGHT, Stream, failed};
@@ -118,8 +120,7 @@ async fn start(
 ) -> Result<DeleteStreamResponse> {
     let stream = Stream::load(&data.catalog, prefix).await?;
     check(&stream, request.force)?;
-    let Plan { deletion, response, limit, rejection } = plan(&data.storage, prefix, &stream, request).await?;
-    check_plan(request.plan.as_ref(), &limit, format!("stream {prefix}"))?;
+    let Plan { deletion, response, rejection, .. } = plan(&data.storage, prefix, &stream, request).await?;
     if let Some(rejection) = rejection {
         return Err(rejection);
     }
@@ -134,7 +135,8 @@ async fn start(
 
 /// Finds the stream's keys and counts their messages. Takes over an unfinished deletion.
 ///
-/// Fails with `STREAM_NOT_FOUND` if there is nothing to delete.
+/// Fails with `STREAM_NOT_FOUND` if there is nothing to delete, and with `PLAN_OUTDATED` if the request
+/// confirms a plan that no longer holds.
 async fn plan(
     storage: &Storage,
     prefix: &str,
@@ -144,6 +146,8 @@ async fn plan(
     if !stream.exists() && !request.delete_data {
         return Err(CoordinatorError::no_stream(prefix));
     }
+    let coverage = coverage(prefix, stream, request.delete_data);
+    let mut limit = if request.dry_run { coverage.plan(storage).await? } else { PlanLimit::default() };
     let mut groups = stream.settings.deletion.clone().unwrap_or_default().groups;
     for (name, group) in &stream.groups {
         groups.insert(name.clone(), group.as_ref().ok().map(|group| group.created_at));
@@ -189,8 +193,15 @@ async fn plan(
         return Err(CoordinatorError::no_stream(prefix));
     }
     let DeleteStreamRequest { requested_by, reason, delete_data, .. } = request.clone();
-    let mut limit =
-        PlanLimit { has_members: response.live_members > 0, ..PlanLimit::of(&(&groups, delete_data)) };
+    // A stored deletion is finished in any case, so its request can be repeated after a lost reply.
+    let is_repeat = stream
+        .settings
+        .deletion
+        .as_ref()
+        .is_some_and(|stored| stored.delete_data == delete_data && !is_recreated(stream, stored));
+    let confirmed = request.plan.as_ref().filter(|_| !request.dry_run && !is_repeat);
+    coverage.check(storage, confirmed).await?;
+    limit.has_members = response.live_members > 0;
     if delete_data {
         // Counting the dead letters can take long, and producers do not wait for the stream's mutex.
         let shards = find_shards(storage, prefix, stream).await?;
@@ -198,9 +209,31 @@ async fn plan(
         response.is_being_written = is_being_written(storage, prefix, &shards).await?;
         limit = limit.up_to(shards.iter().map(|(shard, view)| (*shard, view.last_generated_id)));
     }
+    check_bounds(confirmed, &limit, format!("stream {prefix}"))?;
     let shards = shards.into_keys().collect();
     let deletion = StreamDeletion { groups, shards, delete_data, requested_by, reason };
     Ok(Plan { deletion, response, limit, rejection })
+}
+
+fn coverage<'a>(prefix: &'a str, stream: &'a Stream, delete_data: bool) -> Coverage<'a> {
+    // The deletion also takes the groups that are unreadable, and the dead letters of former ones.
+    let names: BTreeSet<&String> = stream.keys.groups().collect();
+    Coverage {
+        prefix,
+        groups: stream.readable_groups().collect(),
+        operation: json!(["delete stream", names, delete_data]),
+        removes_messages: delete_data,
+    }
+}
+
+/// Returns whether the stream may have a group that is newer than its stored `deletion`.
+///
+/// Redis may have lost the end of the deletion, after which a group may have been created.
+fn is_recreated(stream: &Stream, deletion: &StreamDeletion) -> bool {
+    stream.groups.iter().any(|(name, group)| {
+        let created_at = group.as_ref().ok().map(|group| group.created_at);
+        deletion.groups.get(name) != Some(&created_at)
+    })
 }
 
 /// Returns whether one of `shards` has just got a message, so that more are likely before a confirmation.
@@ -364,12 +397,7 @@ pub(crate) async fn finish(data: &DataOperations, prefix: &str, token: MutexToke
     let stream = Stream::load(&data.catalog, prefix).await?;
     let Some(deletion) = &stream.settings.deletion else { return Ok(()) };
     let StreamDeletion { requested_by, reason, delete_data, .. } = deletion;
-    // Redis may have lost the end of the deletion, after which a group may have been created.
-    let is_recreated = stream.groups.iter().any(|(name, group)| {
-        let created_at = group.as_ref().ok().map(|group| group.created_at);
-        deletion.groups.get(name) != Some(&created_at)
-    });
-    if is_recreated {
+    if is_recreated(&stream, deletion) {
         tracing::warn!(prefix, "abandoning stream deletion: the stream may have a newer group");
     } else {
         for name in stream.groups.keys() {

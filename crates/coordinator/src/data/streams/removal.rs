@@ -10,7 +10,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use rsc_actors::error::{CoordinatorError, InDoubt, Result};
 use rsc_actors::storage::{Storage, retained};
 use rsc_actors::{Request, Response};
-use rsc_group_core::check_plan;
+use rsc_group_core::{check_bounds, check_plan, plan_covering, plan_of_deletion};
 use rsc_protocol::admin::{DeleteGroupRequest, GroupRemoval, GroupResponse};
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::plan::PlanLimit;
@@ -19,6 +19,7 @@ use rsc_protocol::{ErrorCode, GroupKey, ShardSet, Timestamp};
 use rsc_store::{MutexToken, StreamView};
 
 use super::deletion::{count_unread, find_shards, is_being_written};
+use crate::admin::plan::{check_marks, read_marks};
 use crate::admin::warnings;
 use crate::data::DataOperations;
 use crate::data::stream::{MAX_IN_FLIGHT, Stream, failed};
@@ -54,6 +55,16 @@ async fn remove(
     let storage = &data.storage;
     let prefix = group.stream_prefix();
     let stream = Stream::load(&data.catalog, prefix).await?;
+    let now = storage.redis_time(prefix).await?;
+    let metadata = stream.groups.get(group.consumer_group()).and_then(|metadata| metadata.as_ref().ok());
+    let confirmed = request.plan.as_ref().filter(|_| !request.dry_run);
+    let mut marks = BTreeMap::new();
+    if request.dry_run {
+        marks = read_marks(storage, metadata.as_slice()).await?;
+    }
+    if let Some(confirmed) = confirmed {
+        check_marks(storage, metadata.as_slice(), confirmed).await?;
+    }
     let views = find_shards(storage, prefix, &stream).await?;
     let shards = shards_with_group(&stream, &views, group, request.force)?;
     check_permission(storage, prefix, &shards).await?;
@@ -72,10 +83,7 @@ async fn remove(
         let limit = limit.up_to(ends.map(|(shard, view)| (*shard, view.last_generated_id)));
         PlanLimit { max_messages: Some(backlog.undelivered + backlog.pending), ..limit }
     };
-    let confirmed = request.plan.as_ref().filter(|_| !request.dry_run);
-    if let Some(confirmed) = confirmed {
-        check_plan(Some(confirmed), &with_backlog(confirmed.clone()), format!("group {group}"))?;
-    }
+    check_bounds(confirmed, &with_backlog(PlanLimit::default()), format!("group {group}"))?;
 
     // Only the actor can tell that there is no such group, because the index may lack it.
     let deleted = match data.actors.submit(group, Request::Delete(request.clone())).await {
@@ -84,13 +92,19 @@ async fn remove(
         Err(error) if error.code == ErrorCode::GroupNotFound && !shards.is_empty() => None,
         Err(error) => return Err(error),
     };
-    let without_metadata = PlanLimit::of(&"unmanaged");
+    let without_metadata = plan_covering(&[], &"remove unmanaged", now);
     if deleted.is_none() {
         check_plan(confirmed, &without_metadata, format!("group {group}"))?;
     }
     let confirm_with = request.dry_run.then(|| {
         let of_metadata = deleted.as_ref().and_then(|deleted| deleted.confirm_with.as_ref()?.plan.clone());
         let mut limit = of_metadata.unwrap_or(without_metadata);
+        if metadata.is_some() {
+            // The actor has read the group after the count, and may have seen a seek that the count has not.
+            limit.state = plan_of_deletion(metadata, true, now).state;
+        }
+        limit.state.marks = marks;
+        limit = limit.with_expiry(is_being_written);
         if !is_being_written {
             limit = with_backlog(limit);
             limit.max_messages = limit.max_messages.filter(|_| !backlog.undelivered_is_at_least);

@@ -6,14 +6,16 @@ use std::sync::Arc;
 use rsc_actors::error::{CoordinatorError, InDoubt, Result};
 use rsc_actors::storage::catalog::Catalog;
 use rsc_actors::storage::provision::provision;
-use rsc_group_core::{Group, ShardSet, check_plan};
+use rsc_group_core::{Group, ShardSet};
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::lag::{GroupRepair, RepairRequest, RepairResponse};
 use rsc_protocol::names::check_stream_prefix;
 use rsc_protocol::plan::PlanLimit;
 use rsc_protocol::{ErrorCode, GroupKey};
 use rsc_store::{MutexToken, PendingOperation, PendingWork, ShardSample};
+use serde_json::json;
 
+use crate::admin::plan::Coverage;
 use crate::admin::validate::check_request;
 use crate::data::{DataOperations, pending};
 use crate::metrics;
@@ -36,8 +38,10 @@ impl DataOperations {
         check_request(&request.requested_by, Some(&request.reason))?;
         self.storage.messages()?;
         if request.dry_run {
+            let groups = load_stream_groups(&self.catalog, prefix).await?;
             let plan = plan(&self.catalog, prefix).await?;
-            return Ok(RepairResponse { confirm_with: Some(plan_limit(&plan).into()), ..plan });
+            let limit = coverage(prefix, &groups, &plan).plan(&self.storage).await?;
+            return Ok(RepairResponse { confirm_with: Some(limit.into()), ..plan });
         }
         let in_doubt = Some(InDoubt::Repair(prefix.to_owned()));
         let data = Arc::clone(self);
@@ -76,8 +80,11 @@ pub(crate) async fn apply(
     confirmed: Option<&PlanLimit>,
 ) -> Result<RepairResponse> {
     let plan = plan(catalog, prefix).await?;
-    check_plan(confirmed, &plan_limit(&plan), format!("stream {prefix}"))?;
     let groups = load_stream_groups(catalog, prefix).await?;
+    // A request that changes nothing may be the repetition of one whose reply was lost.
+    if !plan.groups.is_empty() {
+        coverage(prefix, &groups, &plan).check(&catalog.storage, confirmed).await?;
+    }
     let layout = groups.iter().map(|group| group.ordering.layout).max_by_key(|layout| layout.epoch);
     for (repaired, GroupRepair { consumer_group, shards, .. }) in plan.groups.iter().enumerate() {
         let key = GroupKey::new(prefix, consumer_group).map_err(CoordinatorError::from_validation)?;
@@ -98,9 +105,15 @@ pub(crate) async fn apply(
 }
 
 /// Ties a plan to what it recreates. The number of messages to read may grow.
-fn plan_limit(plan: &RepairResponse) -> PlanLimit {
-    let groups = plan.groups.iter().map(|group| (&group.consumer_group, &group.shards));
-    PlanLimit::of(&(&plan.created_shards, groups.collect::<BTreeMap<_, _>>()))
+fn coverage<'a>(prefix: &'a str, groups: &'a [Group], plan: &RepairResponse) -> Coverage<'a> {
+    let missing: BTreeMap<_, _> =
+        plan.groups.iter().map(|group| (&group.consumer_group, &group.shards)).collect();
+    Coverage {
+        prefix,
+        groups: groups.iter().collect(),
+        operation: json!(["repair", plan.created_shards, missing]),
+        removes_messages: false,
+    }
 }
 
 async fn plan(catalog: &Catalog, prefix: &str) -> Result<RepairResponse> {

@@ -4,4 +4,5 @@ mod create;
 mod delete;
 mod in_doubt;
 mod interrupted;
+mod plans;
 mod resize;
