@@ -79,7 +79,7 @@ async function save(dialog, { onDone }, { send, report, nextUrl }, body) {
 }
 
 /**
- * Opens the dialog for a change that loses nothing, and so needs no plan.
+ * Opens the dialog for a change whose form shows all that it does, so that there is no plan to read.
  * @template {object} Result
  * @param {ChangeContext} context
  * @param {Change<Result>} change

@@ -4,7 +4,7 @@ import { h, isolated } from "./dom.js";
 import { adminPath, get, post, remove } from "./api.js";
 import { confirmChange, confirmPlan } from "./changes.js";
 import { durationField, positionField, textField } from "./fields.js";
-import { count, duration, isKnown, plural } from "./format.js";
+import { count, duration, isKnown, plural, shards as describeShards } from "./format.js";
 import { time } from "./times.js";
 
 /** The highest value of `streams.max-shard-count`. */
@@ -83,8 +83,7 @@ export function settings(context, shown) {
     }
     // The API resets all omitted settings or none, so a reset repeats the other one's current value.
     const reset = Object.values(changes).includes(null) && { ...known, reset: true };
-    const limit = reset ? confirmWith : null;
-    return post(endpoint, { ...reset, ...changes, ...body, ...limit });
+    return post(endpoint, { ...reset, ...changes, ...body, ...confirmWith });
   };
   confirmChange(context, {
     title: ["Configure ", isolated(context.group.name)],
@@ -97,22 +96,109 @@ export function settings(context, shown) {
   });
 }
 
+/** @typedef {Api.ControlsResponse & {before: Api.Controls}} ControlsPlan */
+
+/**
+ * Runs a dry run, and adds the controls that the change would replace.
+ *
+ * They are read second, so that a change between the two requests outdates the plan.
+ * @param {GroupContext} context
+ * @param {Promise<Api.ControlsResponse>} dryRun
+ * @returns {Promise<ControlsPlan>}
+ */
+async function withControlsBefore(context, dryRun) {
+  const plan = await dryRun;
+  /** @type {Api.ControlsResponse} */
+  const current = await get(adminPath(context.group, "settings"));
+  return { ...plan, before: current.controls };
+}
+
+/**
+ * Renders a pause as `shard 1 until resumed`.
+ * @param {Api.Pause} pause
+ * @returns {Content}
+ */
+function describePause({ shards, resumed, until }) {
+  const wholeGroup = resumed?.length ? `all shards except ${describeShards(resumed)}` : "all shards";
+  return [shards ? describeShards(shards) : wholeGroup, " until ", until ? time(until) : "resumed"];
+}
+
+/**
+ * Returns the pauses that a change ends, for all of their shards or for some.
+ * @param {ControlsPlan} plan
+ */
+function affectedPauses({ before, controls }) {
+  const kept = new Set(controls.pauses?.map((pause) => JSON.stringify(pause)));
+  return (before.pauses ?? []).filter((pause) => !kept.has(JSON.stringify(pause)));
+}
+
+/**
+ * Says whose pause a change ends or replaces, and why they had requested it.
+ * @param {string} verb
+ * @param {Api.Pause} pause
+ */
+function describeAffectedPause(verb, pause) {
+  const requester = [", requested by ", isolated(pause.requestedBy)];
+  const reason = pause.reason ? [": ", isolated(pause.reason)] : ".";
+  return h("p", {}, `${verb} the pause of `, describePause(pause), requester, reason);
+}
+
+/**
+ * @param {ControlsPlan} plan
+ * @returns {Content}
+ */
+function describePausePlan(plan) {
+  const added = plan.controls.pauses?.at(-1);
+  const verb = added?.shards ? "For these shards, it replaces" : "It replaces";
+  return [
+    added && h("p", {}, "Pauses ", describePause(added), "."),
+    affectedPauses(plan).map((pause) => describeAffectedPause(verb, pause)),
+  ];
+}
+
+/**
+ * @param {ControlsPlan} plan
+ * @returns {Content}
+ */
+function describeResumePlan(plan) {
+  const affected = affectedPauses(plan);
+  if (!affected.length) return h("p", {}, "None of these shards is paused.");
+  const remaining = plan.controls.pauses ?? [];
+  const verb = remaining.length ? "For these shards, it ends" : "It ends";
+  return [
+    affected.map((pause) => describeAffectedPause(verb, pause)),
+    remaining.map((pause) => h("p", {}, "Still paused: ", describePause(pause), ".")),
+  ];
+}
+
+/**
+ * @param {Api.ControlsResponse} plan
+ * @returns {Content}
+ */
+function describeCancelPlan({ controls: { seek } }) {
+  if (!seek?.cancelled) return h("p", {}, "It is too late to stop the seek: all cursors have moved.");
+  const shards = describeShards(Object.keys(seek.cursors).map((index) => ({ shardIndex: Number(index) })));
+  return h("p", {}, `Stops the seek of ${shards} to `, describePosition(seek.to), ".");
+}
+
 /** @param {GroupContext} context */
 export function pause(context) {
   const shards = shardsField();
   const length = durationField("Duration in minutes", null, 60_000, "Leave empty to pause until resumed.");
-  confirmChange(context, {
+  /**
+   * @param {object} body
+   * @returns {Promise<Api.ControlsResponse>}
+   */
+  const send = (body) =>
+    post(adminPath(context.group, "pause"), { shards: shards.value(), durationMs: length.value(), ...body });
+  confirmPlan(context, {
     title: ["Pause ", isolated(context.group.name)],
     text: "Consumers finish the messages in flight and stay connected. Producers are not affected.",
     fields: [shards, length],
     action: "Pause",
-    /** @returns {Promise<Api.ControlsResponse>} */
-    send: (body) =>
-      post(adminPath(context.group, "pause"), {
-        shards: shards.value(),
-        durationMs: length.value(),
-        ...body,
-      }),
+    plan: (body) => withControlsBefore(context, send(body)),
+    send,
+    show: describePausePlan,
     report: ({ controls }) => {
       const until = controls.pauses?.at(-1)?.until;
       return until ? ["Paused until ", time(until), "."] : "Paused until it is resumed.";
@@ -123,13 +209,20 @@ export function pause(context) {
 /** @param {GroupContext} context */
 export function resume(context) {
   const shards = shardsField();
-  confirmChange(context, {
+  /**
+   * @param {object} body
+   * @returns {Promise<Api.ControlsResponse>}
+   */
+  const send = (body) => post(adminPath(context.group, "resume"), { shards: shards.value(), ...body });
+  confirmPlan(context, {
     title: ["Resume ", isolated(context.group.name)],
     text: "Consumers continue where they stopped.",
     fields: [shards],
     action: "Resume",
-    /** @returns {Promise<Api.ControlsResponse>} */
-    send: (body) => post(adminPath(context.group, "resume"), { shards: shards.value(), ...body }),
+    plan: (body) => withControlsBefore(context, send(body)),
+    send,
+    show: describeResumePlan,
+    canConfirm: (plan) => affectedPauses(plan).length > 0,
     report: ({ controls }) =>
       controls.pauses?.length ? "Resumed. Other shards are still paused." : "Resumed.",
   });
@@ -137,12 +230,19 @@ export function resume(context) {
 
 /** @param {GroupContext} context */
 export function cancelSeek(context) {
-  confirmChange(context, {
+  /**
+   * @param {object} body
+   * @returns {Promise<Api.ControlsResponse>}
+   */
+  const send = (body) => remove(adminPath(context.group, "seek"), body);
+  confirmPlan(context, {
     title: ["Stop the seek of ", isolated(context.group.name)],
     text: "Cursors that have already moved stay there.",
     action: "Stop the seek",
-    /** @returns {Promise<Api.ControlsResponse>} */
-    send: (body) => remove(adminPath(context.group, "seek"), body),
+    plan: send,
+    send,
+    show: describeCancelPlan,
+    canConfirm: ({ controls }) => Boolean(controls.seek?.cancelled),
     report: () => "The seek was stopped.",
   });
 }

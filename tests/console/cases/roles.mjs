@@ -48,6 +48,7 @@ export default async function ({ page, url, until }) {
   for (const name of ACTIONS) assert.equal(await page.getByRole("button", { name }).count(), 1, name);
   await openTab(page, "Overview");
   await paused.getByRole("button", { name: "Resume the group" }).click();
+  await page.locator("dialog").getByRole("button", { name: "Show plan" }).click();
   await page.locator("dialog").getByRole("button", { name: "Resume" }).click();
   await paused.waitFor({ state: "detached" });
   await page.goto(`${url}/console#/audit`);
