@@ -60,7 +60,7 @@ pub(super) fn table() -> Vec<Route> {
         data("purge_dead_letters", &group("/dead-letters/purge")).post(streams::change_dead_letters),
         Route::new("dead_letters", &monitored("/dead-letters"), Access::Messages)
             .open_to_keys_role()
-            .query(&["after", "error", "id", "key", "keyBase64", "limit"])
+            .query(&["after", "error", "exactError", "id", "key", "keyBase64", "limit"])
             .get(streams::dead_letters),
         Route::new(PENDING, &monitored("/pending"), Access::Messages)
             .open_to_keys_role()

@@ -63,7 +63,7 @@ pub struct KeyInShard {
     pub owner: Option<String>,
 }
 
-/// Body of `POST …/retry`. It has either `all`, or one or both of `key` and `error`.
+/// Body of `POST …/retry`. It has either `all`, or any of `key`, `error` and `exactError`.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
@@ -72,6 +72,9 @@ pub struct RetryRequest {
     pub key: Option<FieldText>,
     /// Select the messages whose last error, or its pattern, contains this text. Needs the `MESSAGES` role.
     pub error: Option<String>,
+    /// Select the messages that are counted under this `error` in `errors`. Needs the `MESSAGES` role.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub exact_error: Option<String>,
     /// Select every message that waits for another attempt, or is in a long one.
     #[serde(default)]
     pub all: bool,
@@ -88,10 +91,10 @@ pub struct RetryRequest {
 }
 
 impl RetryRequest {
-    /// Returns `key` and `error`.
+    /// Returns `key`, `error` and `exactError`.
     #[must_use]
     pub fn selection(&self) -> Selection {
-        Selection { key: self.key.clone(), error: self.error.clone() }
+        Selection { key: self.key.clone(), error: self.error.clone(), exact_error: self.exact_error.clone() }
     }
 }
 

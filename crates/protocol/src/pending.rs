@@ -326,7 +326,7 @@ pub struct PendingKey {
     pub retained_by: Option<String>,
 }
 
-/// Body of `POST …/skip`. It has either `shardIndex` and `id`, or one or both of `key` and `error`, or
+/// Body of `POST …/skip`. It has either `shardIndex` and `id`, or any of `key`, `error` and `exactError`, or
 /// `key` and `backlog`.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -341,6 +341,9 @@ pub struct SkipRequest {
     /// Select the messages whose last error, or its pattern, contains this text. Needs the `MESSAGES`
     /// role.
     pub error: Option<String>,
+    /// Select the messages that are counted under this `error` in `errors`. Needs the `MESSAGES` role.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub exact_error: Option<String>,
     /// Limit the selection to these messages.
     pub only: Option<BTreeSet<MessageRef>>,
     /// Skip all of the key's unfinished messages, including those that have not been read yet.
@@ -365,10 +368,10 @@ pub struct SkipRequest {
 }
 
 impl SkipRequest {
-    /// Returns `key` and `error`.
+    /// Returns `key`, `error` and `exactError`.
     #[must_use]
     pub fn selection(&self) -> Selection {
-        Selection { key: self.key.clone(), error: self.error.clone() }
+        Selection { key: self.key.clone(), error: self.error.clone(), exact_error: self.exact_error.clone() }
     }
 }
 

@@ -307,7 +307,7 @@ pub struct DeadLetter {
 
 /// Body of `POST …/dead-letters/redrive` and `…/purge`.
 ///
-/// It has either `all`, or `ids`, or one or both of `key` and `error`.
+/// It has either `all`, or `ids`, or any of `key`, `error` and `exactError`.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
@@ -328,6 +328,9 @@ pub struct DeadLetterRequest {
     /// Select the dead letters whose error, or its pattern, contains this text. Needs the `MESSAGES`
     /// role.
     pub error: Option<String>,
+    /// Select the dead letters that are counted under this `error` in `errors`. Needs the `MESSAGES` role.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub exact_error: Option<String>,
     /// Leave out the dead letters after this ID. It does not apply to `ids`.
     pub last_id: Option<EntryId>,
     /// Count the selected dead letters, and change nothing.
@@ -336,10 +339,10 @@ pub struct DeadLetterRequest {
 }
 
 impl DeadLetterRequest {
-    /// Returns `key` and `error`.
+    /// Returns `key`, `error` and `exactError`.
     #[must_use]
     pub fn selection(&self) -> Selection {
-        Selection { key: self.key.clone(), error: self.error.clone() }
+        Selection { key: self.key.clone(), error: self.error.clone(), exact_error: self.exact_error.clone() }
     }
 }
 

@@ -32,19 +32,20 @@ const COLUMNS = [
   { name: "Actions", class: "narrow" },
 ];
 
-/** @typedef {{key?: Api.FieldText, error?: string, ids?: string[], all?: true}} Selection */
+/** @typedef {{key?: Api.FieldText, error?: string, exactError?: string, ids?: string[], all?: true}} Selection */
 
 /** @param {Selection} selection */
-function parametersOf({ key, error }) {
-  return { ...keyParameters(key), error };
+function parametersOf({ key, error, exactError }) {
+  return { ...keyParameters(key), error, exactError };
 }
 
 /** @param {Selection} selection */
-function describeSelection({ key, error, ids }) {
+function describeSelection({ key, error, exactError, ids }) {
   const parts = [
     ids && `Dead letter: ${ids.join(", ")}`,
     key && ["Key: ", keyText(key)],
     error && ["Error contains: ", errorText(error)],
+    exactError && ["Error is: ", errorText(exactError)],
   ];
   return parts.filter(Boolean).map((part) => [h("br"), part]);
 }
@@ -146,10 +147,10 @@ export class DeadLetters {
    */
   open(parameters) {
     const key = keyOf(parameters);
-    const { error = "" } = parameters;
+    const { error = "", exactError } = parameters;
     this.#key.value = key;
     this.#error.value = error;
-    this.#selection = { ...(key && { key }), ...(error && { error }) };
+    this.#selection = { ...(key && { key }), ...(error && { error }), ...(exactError && { exactError }) };
     this.#hasSummary = false;
     // The buttons of the previous selection must not stay under the new one.
     replace(this.#heading, placeholder("Loading…"));
@@ -217,12 +218,13 @@ export class DeadLetters {
         {},
         h("strong", {}, mayHaveAny ? number : "No dead letters"),
         this.#isSelecting && [" selected. ", h("a", { href: this.#urlOf({}) }, "Show all")],
+        describeSelection({ exactError: this.#selection.exactError }),
       ),
       mayHaveAny && this.#selectionButtons(),
     );
     update(
       this.#counts,
-      errorCounts(errors, total, (error) => this.#urlOf({ ...this.#selection, error })),
+      errorCounts(errors, total, (exactError) => this.#urlOf({ ...this.#selection, exactError })),
     );
   }
 

@@ -80,7 +80,7 @@ pub(crate) async fn pending(
     GroupPath(group): GroupPath,
     state: Data<AppState>,
 ) -> Result<HttpResponse, ApiError> {
-    let selection = Selection { key: Query::of(&request)?.key()?, error: None };
+    let selection = Selection { key: Query::of(&request)?.key()?, ..Selection::default() };
     check_selection(&request, &state, &selection)?;
     let reader = state.coordinator.reader();
     Ok(match selection.key {

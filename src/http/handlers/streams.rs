@@ -154,7 +154,11 @@ pub(crate) async fn dead_letters(
 ) -> Result<HttpResponse, ApiError> {
     let query = Query::of(&http)?;
     let query = DeadLetterQuery {
-        selection: Selection { key: query.key()?, error: query.get("error").map(str::to_owned) },
+        selection: Selection {
+            key: query.key()?,
+            error: query.get("error").map(str::to_owned),
+            exact_error: query.get("exactError").map(str::to_owned),
+        },
         id: query.entry_id("id")?,
         after: query.entry_id("after")?,
         limit: query.limit()?,

@@ -122,7 +122,7 @@ pub(crate) fn check_selection(
     }
     let route = RouteSpec::of(request).ok_or_else(|| ApiError::internal("route has no spec"))?;
     let caller = request.extensions().get::<Caller>().cloned().unwrap_or_else(Caller::anonymous);
-    let is_one_key = selection.key.is_some() && selection.error.is_none();
+    let is_one_key = selection.key.is_some() && !selection.has_error();
     if is_one_key && route.is_open_to_keys_role && caller.has_permission(Permission::Keys) {
         return Ok(());
     }

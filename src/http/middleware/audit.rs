@@ -108,7 +108,7 @@ impl AuditGuard {
         // A struct would fail on duplicate keys, which would let a caller hide these fields.
         let fields: Value = serde_json::from_slice(body).unwrap_or_default();
         self.has_message_data = SELECTING_ACTIONS.contains(&entry.action.as_str())
-            && (!fields["key"].is_null() || !fields["error"].is_null());
+            && ["key", "error", "exactError"].into_iter().any(|name| !fields[name].is_null());
         // The rest of the body is in the entry, so its hash would confirm a guessed key.
         if !self.has_message_data {
             let hash = digest::digest(&digest::SHA256, body);

@@ -346,6 +346,7 @@ fn in_query(route: &RouteSpec, name: &str) -> (&'static str, Value) {
             ("Return only this dead letter. Excludes `after`.", message_id())
         }
         "error" => ("Return only dead letters whose error, or its pattern, contains this text.", text),
+        "exactError" => ("Return only dead letters that are counted under this `error` in `errors`.", text),
         "after" => ("Continue a list. Pass `next` of the previous page.", text),
         "limit" => (
             "Page size.",

@@ -56,7 +56,7 @@ export default async function ({ page, url, ask, until }) {
   await page.locator(".outcome").getByRole("link").click();
   await shows(".dead-letters .error-counts tbody", /^2\s+the-tax-service\S+\s+1\s+timeout$/);
   await page.locator(".error-counts").getByRole("link", { name: "timeout" }).click();
-  await page.waitForURL(/error=timeout$/);
+  await page.waitForURL(/exactError=timeout$/);
   await page.reload();
   await click("Purge selected");
   await confirm(/^1 dead letter would be purged/, "Purge");

@@ -614,6 +614,7 @@ async fn keys_role_allows_only_requests_for_one_key_of_its_streams() {
         change("retry", json!({"all": true})),
         change("retry", json!({"key": "k", "error": "e"})),
         change("skip", json!({"shardIndex": 0, "id": "1-1"})),
+        change("retry", json!({"key": "k", "exactError": "e"})),
         change("skip", json!({"error": "e"})),
         change("dead-letters/redrive", json!({"all": true})),
         change("dead-letters/redrive", json!({"ids": ["1-1"]})),

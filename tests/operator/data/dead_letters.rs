@@ -108,6 +108,13 @@ async fn counts_lists_and_changes_a_selection() {
     fixture
         .expect("dlq redrive orders billing --key k1 --error refused --reason r", 0, &["1 dead letter "])
         .await;
+    fixture.exec(&format!("XADD {DLQ} 2-1 rsc-error refused-twice"));
+    let exact = "dlq purge orders billing --exact-error refused --reason r --dry-run";
+    fixture.expect(exact, 0, &[": 2 dead letters would be purged"]).await;
+    fixture.expect("dlq list orders billing --exact-error refused", 0, &["2 dead letters in"]).await;
+    fixture
+        .expect("dlq purge orders billing --exact-error refused-twice --reason r", 0, &["1 dead letter "])
+        .await;
     let purge = "dlq purge orders billing --error timeout:<n> --reason r";
     fixture.expect(&format!("{purge} --dry-run"), 0, &["600 with error: timeout:<n>"]).await;
     fixture.expect(purge, 0, &["600 dead letters purged"]).await;

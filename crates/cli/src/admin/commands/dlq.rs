@@ -3,7 +3,6 @@
 use clap::{ArgGroup, Args, Subcommand};
 use reqwest::Method;
 use rsc_protocol::monitoring::{EntryId, FieldText};
-use rsc_protocol::selection::Selection;
 use rsc_protocol::streams::{DeadLetter, DeadLetterList, DeadLetterResponse, DeadLetterSummary};
 use rsc_protocol::{pluralize, shell_command};
 use serde_json::json;
@@ -34,7 +33,7 @@ pub enum DlqCommand {
 
 /// clap's own usage line would put the IDs before the stream.
 fn action_usage(action: &str) -> String {
-    format!("rsc dlq {action} [OPTIONS] <STREAM> <GROUP> <ID...|--all|--key|--error>")
+    format!("rsc dlq {action} [OPTIONS] <STREAM> <GROUP> <ID...|--all|--key|--error|--exact-error>")
 }
 
 /// Identifies a dead-letter stream.
@@ -67,7 +66,7 @@ pub struct ListArguments {
 }
 
 #[derive(Args, Clone, Debug)]
-#[command(group = ArgGroup::new("messages").args(["ids", "all", "key", "key_base64", "error"]).required(true).multiple(true))]
+#[command(group = ArgGroup::new("messages").args(["ids", "all", "key", "key_base64", "error", "exact_error"]).required(true).multiple(true))]
 pub struct ActionArguments {
     #[command(flatten)]
     queue: QueueArguments,
@@ -103,8 +102,7 @@ pub(crate) async fn dlq(client: &Client, screen: &Screen, command: &DlqCommand) 
     };
     let ActionArguments { queue, ids, all, selection, change } = arguments;
     let path = ["streams", &queue.group.stream, "groups", &queue.group.group, "dead-letters", action];
-    let Selection { key, error } = selection.selection();
-    let body = json!({"ids": ids, "all": all, "key": key, "error": error});
+    let body = selection.add_to(json!({"ids": ids, "all": all}));
     let describe = |response: DeadLetterResponse| {
         let count = pluralize(response.count, "dead letter");
         let would_be = if response.dry_run { "would be " } else { "" };
@@ -142,6 +140,9 @@ async fn list(client: &Client, screen: &Screen, arguments: &ListArguments) -> Co
         let GroupArguments { stream, group } = &arguments.queue.group;
         let command = shell_command("dlq list", &[stream, group, &first.entry.id.to_string()], "");
         screen.print(&format!("to see all of the first one: {command}"))?;
+        if page.summary.as_ref().is_some_and(|summary| summary.errors.len() > 1) {
+            screen.print("to select what one line has counted, add --exact-error TEXT")?;
+        }
     }
     page.next.map_or(Ok(()), |next| screen.print(&format!("next page: --after {next}")))
 }
@@ -156,6 +157,7 @@ async fn fetch_page(client: &Client, arguments: &ListArguments) -> CommandResult
         let mut query = vec![("limit", arguments.limit.to_string())];
         query.extend(selection.key.as_ref().map(FieldText::key_parameter));
         query.extend(selection.error.clone().map(|error| ("error", error)));
+        query.extend(selection.exact_error.clone().map(|error| ("exactError", error)));
         query.extend(arguments.id.map(|id| ("id", id.to_string())));
         query.extend(after.map(|id| ("after", id.to_string())));
         let page: DeadLetterList = client.get(&path, &query).await?.value;

@@ -4,7 +4,6 @@ use clap::{ArgGroup, Args};
 use reqwest::Method;
 use rsc_protocol::key_operations::RetryResponse;
 use rsc_protocol::pluralize;
-use rsc_protocol::selection::Selection;
 use serde_json::json;
 
 use super::mutation::{Mutation, Outcome};
@@ -21,7 +20,7 @@ use crate::admin::output::screen::Screen;
 ///
 /// A message whose handler is running gets its next attempt as soon as that one fails.
 #[derive(Args, Clone, Debug)]
-#[command(group = ArgGroup::new("messages").args(["all", "key", "key_base64", "error"]).required(true).multiple(true))]
+#[command(group = ArgGroup::new("messages").args(["all", "key", "key_base64", "error", "exact_error"]).required(true).multiple(true))]
 pub struct RetryArguments {
     #[command(flatten)]
     group: GroupArguments,
@@ -39,8 +38,7 @@ pub struct RetryArguments {
 pub(crate) async fn retry(client: &Client, screen: &Screen, arguments: &RetryArguments) -> CommandResult {
     let RetryArguments { group, all, selection, change, .. } = arguments;
     let path = ["streams", &group.stream, "groups", &group.group, "retry"];
-    let Selection { key, error } = selection.selection();
-    let body = json!({"all": all, "key": key, "error": error});
+    let body = selection.add_to(json!({"all": all}));
     let mutation = Mutation { method: Method::POST, path: &path, body };
     mutation.run(client, screen, change, |response: RetryResponse| describe(&response)).await
 }

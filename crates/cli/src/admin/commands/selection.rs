@@ -6,6 +6,7 @@ use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 use rsc_protocol::monitoring::FieldText;
 use rsc_protocol::selection::{ErrorCount, Selection};
+use serde_json::{Value, json};
 
 use crate::admin::output::format::{NONE, quoted};
 
@@ -19,14 +20,30 @@ pub(super) struct SelectionArguments {
     /// Like --key, for a key that is not UTF-8
     #[arg(long, value_name = "BASE64", conflicts_with = "key", value_parser = parse_base64_key)]
     key_base64: Option<FieldText>,
-    /// Select errors that contain this text, or that are counted under it; requires the MESSAGES role
+    /// Select errors that contain this text, in which `<n>` is any number or ID; requires the MESSAGES role
     #[arg(long, value_name = "TEXT", allow_hyphen_values = true, value_parser = NonEmptyStringValueParser::new())]
     error: Option<String>,
+    /// Select what one line of the counts by error has counted, by its whole text; requires the MESSAGES role
+    #[arg(long, value_name = "TEXT", allow_hyphen_values = true, value_parser = NonEmptyStringValueParser::new())]
+    exact_error: Option<String>,
 }
 
 impl SelectionArguments {
     pub(super) fn selection(&self) -> Selection {
-        Selection { key: self.key.clone().or_else(|| self.key_base64.clone()), error: self.error.clone() }
+        let key = self.key.clone().or_else(|| self.key_base64.clone());
+        Selection { key, error: self.error.clone(), exact_error: self.exact_error.clone() }
+    }
+
+    /// Adds the conditions to the body of a request.
+    pub(super) fn add_to(&self, mut body: Value) -> Value {
+        let Selection { key, error, exact_error } = self.selection();
+        body["key"] = json!(key);
+        body["error"] = json!(error);
+        // Version 0.11 rejects this field even if it is null.
+        if let Some(exact_error) = exact_error {
+            body["exactError"] = exact_error.into();
+        }
+        body
     }
 }
 

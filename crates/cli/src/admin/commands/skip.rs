@@ -30,7 +30,7 @@ use crate::admin::output::screen::Screen;
 /// Messages that are published afterwards are handled as usual. With --cancel, the key's running handler
 /// is cancelled, and its messages are skipped whatever it returns.
 #[derive(Args, Clone, Debug)]
-#[command(group = ArgGroup::new("messages").args(["id", "key", "key_base64", "error"]).required(true).multiple(true))]
+#[command(group = ArgGroup::new("messages").args(["id", "key", "key_base64", "error", "exact_error"]).required(true).multiple(true))]
 pub struct SkipArguments {
     #[command(flatten)]
     group: GroupArguments,
@@ -43,13 +43,13 @@ pub struct SkipArguments {
     #[command(flatten)]
     selection: SelectionArguments,
     /// Skip all of the key's unfinished messages, not only the first
-    #[arg(long, conflicts_with_all = ["shard", "id", "error"])]
+    #[arg(long, conflicts_with_all = ["shard", "id", "error", "exact_error"])]
     backlog: bool,
     /// Keep no dead letters of the backlog; needs --reason
-    #[arg(long, requires = "backlog", conflicts_with_all = ["shard", "id", "error"])]
+    #[arg(long, requires = "backlog", conflicts_with_all = ["shard", "id", "error", "exact_error"])]
     discard: bool,
     /// Also cancel the key's running handler; needs --backlog
-    #[arg(long, requires = "backlog", conflicts_with_all = ["shard", "id", "error"])]
+    #[arg(long, requires = "backlog", conflicts_with_all = ["shard", "id", "error", "exact_error"])]
     cancel: bool,
     #[command(flatten)]
     change: ChangeArguments,
@@ -60,27 +60,24 @@ pub struct SkipArguments {
 pub(crate) async fn skip(client: &Client, screen: &Screen, arguments: &SkipArguments) -> CommandResult {
     let SkipArguments { group, shard, id, selection, backlog, discard, cancel, change, .. } = arguments;
     let path = ["streams", &group.stream, "groups", &group.group, "skip"];
-    let selection = selection.selection();
     if *discard {
         change.require_reason("a discard keeps no copies of the messages")?;
     }
     let named = id.map(|id| id.locate(*shard)).transpose()?;
-    let body = json!({
+    let body = selection.add_to(json!({
         "shardIndex": named.map(|message| message.shard_index),
         "id": named.map(|message| message.id),
-        "key": selection.key,
-        "error": selection.error,
         "backlog": backlog,
         "discard": discard,
         "cancel": cancel,
-    });
+    }));
     let describe = |response: SkipResponse| match (&response.backlog, response.messages.as_slice()) {
         (Some(backlog), _) => describe_backlog(&response, backlog, arguments),
         (None, []) => Outcome {
             is_empty: true,
             ..Outcome::line("no blocked message matches; see rsc pending, or use --id".to_owned())
         },
-        (None, [message]) if selection.is_empty() => {
+        (None, [message]) if named.is_some() => {
             Outcome { names_its_target: true, ..describe_one(group, &response, message) }
         }
         (None, _) => describe_selected(group, &response),

@@ -67,6 +67,7 @@ impl DataOperations {
             shard_index: None,
             id: None,
             error: None,
+            exact_error: None,
             only: None,
             discard,
             cancel,
@@ -78,7 +79,7 @@ impl DataOperations {
         } = request
         else {
             return Err(CoordinatorError::invalid(
-                "backlog requires key, and excludes shardIndex, id, error and only",
+                "backlog requires key, and excludes shardIndex, id, error, exactError and only",
             ));
         };
         if discard && !dry_run {

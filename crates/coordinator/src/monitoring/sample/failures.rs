@@ -89,7 +89,7 @@ impl Failures {
 }
 
 /// Returns an error with the most frequent pattern among the listed keys of `shards`. The pattern itself
-/// would hide a status code.
+/// would hide numbers and IDs, which help to find the cause.
 ///
 /// A new owner learns an error only from its own attempt, so until then the `known` one stays.
 fn common_error(
