@@ -6,6 +6,7 @@ import { AuditPage } from "./audit.js";
 import { duration } from "./format.js";
 import { GroupPage } from "./group.js";
 import { escapeInvisible } from "./invisible.js";
+import { showsOldView } from "./live.js";
 import { LoginPage, readSession, renderUser, revokeToken } from "./login.js";
 import { clearOutcome } from "./outcome.js";
 import { OverviewPage } from "./overview.js";
@@ -119,8 +120,9 @@ async function startSession() {
 function showState() {
   if (!session) return;
   const outage = page?.poller?.outage;
-  setAttribute(byId("live"), "data-live", outage ? "no" : "yes");
-  setText(byId("live"), outage ? "not live" : "live");
+  const isLive = !outage && !showsOldView();
+  setAttribute(byId("live"), "data-live", isLive ? "yes" : "no");
+  setText(byId("live"), isLive ? "live" : "not live");
   document.body.classList.toggle("stale", Boolean(outage));
   update(
     byId("banner"),

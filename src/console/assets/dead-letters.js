@@ -132,7 +132,14 @@ export class DeadLetters {
       h("label", { class: "wide" }, "Error contains ", this.#error.input),
       h("button", { type: "submit", class: "main" }, "Show"),
     );
-    const parts = [hasForm && form, this.#errorBox, this.#heading, this.#counts, this.#list];
+    const parts = [
+      hasForm && form,
+      this.#throttle.notice,
+      this.#errorBox,
+      this.#heading,
+      this.#counts,
+      this.#list,
+    ];
     this.element = h("div", { class: "dead-letters" }, parts);
   }
 
@@ -155,6 +162,7 @@ export class DeadLetters {
     // The buttons of the previous selection must not stay under the new one.
     replace(this.#heading, placeholder("Loading…"));
     replace(this.#counts);
+    this.#throttle.forgetAge();
     this.#turnTo([]);
   }
 

@@ -5,6 +5,7 @@ import { get, monitoringPath } from "./api.js";
 import { DeadLetters } from "./dead-letters.js";
 import { FilterInput } from "./filter-input.js";
 import { amount, isKnown, shards } from "./format.js";
+import { Throttle } from "./live.js";
 import { canWrite } from "./login.js";
 import { Messages } from "./messages.js";
 import { placeOf } from "./model.js";
@@ -57,7 +58,9 @@ class KeyView {
   #status = h("div", { class: "key-status" }, placeholder("Loading…"));
   #firstMessage = h("div", { class: "first-message" });
   #tools = h("div", { class: "tools" });
-  #isRefreshing = false;
+  #throttle = new Throttle((error) =>
+    update(this.#status, h("p", { class: "muted" }, `Not available: ${messageOf(error)}`)),
+  );
   /**
    * The place of the message in `#firstMessage`. Null after an error.
    * @type {string | null}
@@ -71,12 +74,17 @@ class KeyView {
    */
   constructor(group, session, key) {
     this.key = key;
+    const onDone = () => {
+      this.#throttle.run(() => this.#loadStatus());
+      this.refresh();
+    };
     /** @type {GroupContext} */
-    this.context = { group, session, onDone: () => this.refresh() };
+    this.context = { group, session, onDone };
     this.messages = new Messages(group, session, { hasForm: false });
     this.deadLetters = new DeadLetters(group, session, { hasForm: false });
+    const status = [h("p", {}, keyText(key)), this.#throttle.notice, this.#status, this.#firstMessage];
     this.panels = [
-      panel("Key status", [h("p", {}, keyText(key)), this.#status, this.#firstMessage], this.#tools),
+      panel("Key status", status, this.#tools),
       panel("Messages of the key", this.messages.element),
       panel("Dead letters of the key", this.deadLetters.element),
     ];
@@ -95,23 +103,19 @@ class KeyView {
     this.deadLetters.close();
   }
 
-  /** Never rejects. */
-  async refresh() {
+  refresh() {
     this.messages.refresh();
     this.deadLetters.refresh();
-    if (this.#isRefreshing) return;
-    this.#isRefreshing = true;
+    this.#throttle.runIfDue(() => this.#loadStatus());
+  }
+
+  async #loadStatus() {
     const endpoint = `${monitoringPath(this.context.group, "pending")}?${queryOf(keyParameters(this.key))}`;
-    try {
-      /** @type {Api.KeyStatus} */
-      const status = await get(endpoint, { signal: this.#abort.signal });
-      update(this.#status, describeStatus(status));
-      this.#showTools(status);
-      await this.#showFirstMessage(status.shards[0]);
-    } catch (error) {
-      update(this.#status, h("p", { class: "muted" }, `Not available: ${messageOf(error)}`));
-    }
-    this.#isRefreshing = false;
+    /** @type {Api.KeyStatus} */
+    const status = await get(endpoint, { signal: this.#abort.signal });
+    update(this.#status, describeStatus(status));
+    this.#showTools(status);
+    await this.#showFirstMessage(status.shards[0]);
   }
 
   /** @param {Api.KeyStatus | null} status */

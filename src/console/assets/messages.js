@@ -7,7 +7,7 @@ import { h, button, errorLine, messageOf, placeholder, replace, setAttribute, se
 import { ApiError } from "./api.js";
 import { FilterInput } from "./filter-input.js";
 import { KeySearch } from "./key-search.js";
-import { Throttle } from "./live.js";
+import { Backoff, Throttle } from "./live.js";
 import { canReadMessages } from "./login.js";
 import { SearchRange } from "./search-range.js";
 import { ShardSearch } from "./shard-search.js";
@@ -19,7 +19,7 @@ import { groupUrl, keyOf, keyParameters, visit } from "./urls.js";
 
 const LIMIT = 20;
 const FOLLOW_MS = 1_000;
-/** Following waits this multiple of its last step's time, so that it adds little load. */
+/** Following waits this multiple of a step's time, so that it adds little load. */
 const BACKOFF_FACTOR = 4;
 /** Following keeps this many of the newest messages on the page. */
 const FOLLOW_LIMIT = 200;
@@ -154,7 +154,8 @@ export class Messages {
     this.mayRead = canReadMessages(session);
     this.form = hasForm && this.mayRead ? new SearchForm(group) : null;
     const more = h("div", { class: "pager" }, this.#moreButton);
-    this.element = h("div", {}, this.form?.element, this.#status, this.#errorBox, this.#result, more);
+    const notices = [this.#status, this.#throttle.notice, this.#errorBox];
+    this.element = h("div", {}, this.form?.element, notices, this.#result, more);
   }
 
   /**
@@ -207,6 +208,7 @@ export class Messages {
     const { signal } = this.#abort;
     const options = { signal, onProgress: () => this.#show() };
     this.#state = "running";
+    this.#throttle.forgetAge();
     update(this.#errorBox);
     this.#show();
     try {
@@ -227,6 +229,7 @@ export class Messages {
    * @param {ReadOptions} options
    */
   async #followUntilStopped(search, options) {
+    const backoff = new Backoff((costMs) => Math.max(FOLLOW_MS, costMs * BACKOFF_FACTOR));
     while (!options.signal.aborted) {
       const startedAt = performance.now();
       try {
@@ -239,7 +242,7 @@ export class Messages {
         update(this.#errorBox, errorLine(error));
       }
       this.#show();
-      const pause = Math.max(FOLLOW_MS, (performance.now() - startedAt) * BACKOFF_FACTOR);
+      const pause = backoff.after(performance.now() - startedAt);
       await new Promise((resolve) => setTimeout(resolve, pause));
     }
   }

@@ -81,7 +81,14 @@ export class PendingKeys {
   #errorBox = h("div");
   #list = h("div");
   #detail = h("div", { "aria-live": "polite" });
-  element = h("div", { class: "pending-keys" }, this.#errorBox, this.#list, this.#detail);
+  element = h(
+    "div",
+    { class: "pending-keys" },
+    this.#throttle.notice,
+    this.#errorBox,
+    this.#list,
+    this.#detail,
+  );
   tools = h("div", { class: "tools" });
 
   /**

@@ -59,6 +59,6 @@ export default async function ({ page, url, until }) {
   await until("the history shows completion", async () => /STABLE[\s\S]*rebalance completed/.test(await newest.innerText()));
   const { metadataVersion } = await call(url, "GET", "streams/orders/groups/billing");
   await until("the newest is on top", async () => (await page.locator(".timeline > li").first().locator("small").first().innerText()) === `v${metadataVersion}`);
-  assert.equal(await page.locator("#live").innerText(), "live");
+  await until("it is live", async () => (await page.locator("#live").innerText()) === "live");
   assert.equal(loads, 0, "the page is not loaded again");
 }
