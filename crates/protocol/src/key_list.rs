@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::hash::key_hash;
 use crate::monitoring::{EntryId, FieldText};
-use crate::pending::{KeyReport, KeyState, shorten, shorten_error, shorten_key};
+use crate::pending::{KeyReport, KeyState, cut_with_mark, shorten_error, shorten_key};
 
 /// The most bytes in the JSON of a [`KeyPage`]. A longer one is ignored.
 pub const MAX_PAGE_BYTES: usize = 8 * 1_024;
@@ -137,7 +137,7 @@ impl ListedKey {
     }
 
     fn with_short_error(&self) -> Self {
-        let error = self.error.as_deref().map(|error| shorten(error, SHORT_ERROR_BYTES).to_owned());
+        let error = self.error.as_deref().map(|error| cut_with_mark(error, SHORT_ERROR_BYTES));
         ListedKey { error, key: self.key.clone(), ..*self }
     }
 }
@@ -191,8 +191,8 @@ mod tests {
         let summary =
             |page: KeyPage| (page.keys.len(), page.keys[0].error.as_ref().unwrap().len(), page.is_cut_short);
         assert_eq!(summary(stored(10)), (10, 512, false));
-        assert_eq!(summary(stored(30)), (30, 64, false));
-        assert_eq!(summary(stored(1_000)), (35, 64, true));
+        assert_eq!(summary(stored(30)), (30, 63, false));
+        assert_eq!(summary(stored(1_000)), (35, 63, true));
     }
 
     #[test]

@@ -22,6 +22,8 @@ pub const MAX_REPORT_BYTES: usize = 16 * 1_024;
 pub const MAX_KEY_BYTES: usize = 256;
 /// The length in bytes to which a reported error is cut.
 pub const MAX_ERROR_BYTES: usize = 512;
+/// Ends an error that has been cut to another length than [`MAX_ERROR_BYTES`].
+pub const CUT_MARK: &str = "…";
 /// The error that an owner reports for a message that has only failed in a former owner.
 pub const EARLIER_ERROR: &str = "an attempt failed before the shard's last handoff";
 
@@ -273,7 +275,23 @@ pub fn shorten_error(error: &str) -> &str {
     shorten(error, MAX_ERROR_BYTES)
 }
 
-pub(crate) fn shorten(text: &str, max_bytes: usize) -> &str {
+/// Returns whether a listed error may be the start of a longer one.
+#[must_use]
+pub fn may_be_cut(error: &str) -> bool {
+    // An error is cut between two characters, so it can be up to three bytes below the limit.
+    error.len() + size_of::<char>() > MAX_ERROR_BYTES || error.ends_with(CUT_MARK)
+}
+
+/// Cuts an error to `max_bytes`, which include the [`CUT_MARK`].
+#[must_use]
+pub fn cut_with_mark(error: &str, max_bytes: usize) -> String {
+    if error.len() <= max_bytes {
+        return error.to_owned();
+    }
+    [shorten(error, max_bytes.saturating_sub(CUT_MARK.len())), CUT_MARK].concat()
+}
+
+fn shorten(text: &str, max_bytes: usize) -> &str {
     (0..=max_bytes.min(text.len())).rev().find_map(|end| text.get(..end)).unwrap_or_default()
 }
 
@@ -453,6 +471,17 @@ impl SkippedMessage {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn every_cut_error_is_recognized() {
+        for start in ["", "a", "ab", "abc"] {
+            let error = format!("{start}{}", "🦀".repeat(200));
+            assert!(may_be_cut(shorten_error(&error)), "{start}");
+            assert!(may_be_cut(&cut_with_mark(&error, 64)), "{start}");
+        }
+        assert!(!may_be_cut(&"x".repeat(508)));
+        assert_eq!(cut_with_mark("timeout", 7), "timeout");
+    }
 
     #[test]
     fn report_fits_its_limit_whatever_the_texts() {

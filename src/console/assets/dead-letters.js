@@ -8,7 +8,15 @@ import { count, isKnown, plural } from "./format.js";
 import { Throttle } from "./live.js";
 import { canWrite } from "./login.js";
 import { idMillis } from "./model.js";
-import { deadLetterKey, errorCounts, errorText, fieldsOnRequest, keyText } from "./payloads.js";
+import {
+  cutNote,
+  deadLetterKey,
+  errorCounts,
+  errorText,
+  fieldsOnRequest,
+  keyText,
+  REST_IN_DEAD_LETTER,
+} from "./payloads.js";
 import { time } from "./times.js";
 import { update } from "./update.js";
 import { groupUrl, keyOf, keyParameters, queryOf, visit } from "./urls.js";
@@ -44,8 +52,8 @@ function describeSelection({ key, error, exactError, ids }) {
   const parts = [
     ids && `Dead letter: ${ids.join(", ")}`,
     key && ["Key: ", keyText(key)],
-    error && ["Error contains: ", errorText(error)],
-    exactError && ["Error is: ", errorText(exactError)],
+    error && ["Error contains: ", errorText(error, REST_IN_DEAD_LETTER)],
+    exactError && ["Error is: ", errorText(exactError, REST_IN_DEAD_LETTER)],
   ];
   return parts.filter(Boolean).map((part) => [h("br"), part]);
 }
@@ -76,7 +84,7 @@ function confirm(context, { name, done, text, destroys }, selection) {
         isolated(plan.deadLetterKey),
         ".",
       ),
-      errorCounts(plan.errors, plan.count),
+      errorCounts(plan.errors, plan.count, { rest: REST_IN_DEAD_LETTER }),
     ],
     canConfirm: (plan) => plan.count > 0,
     destroys: () => destroys,
@@ -232,14 +240,17 @@ export class DeadLetters {
     );
     update(
       this.#counts,
-      errorCounts(errors, total, (exactError) => this.#urlOf({ ...this.#selection, exactError })),
+      errorCounts(errors, total, {
+        rest: REST_IN_DEAD_LETTER,
+        select: (exactError, text) => h("a", { href: this.#urlOf({ ...this.#selection, exactError }) }, text),
+      }),
     );
   }
 
   /** @param {Api.DeadLetterList} page */
-  #showPage({ messages, next }) {
+  #showPage({ deadLetterKey: redisKey, messages, next }) {
     const columns = canWrite(this.context.session) ? COLUMNS : COLUMNS.slice(0, -1);
-    const rows = messages.map((message) => ({ key: message.id, cells: this.#cells(message) }));
+    const rows = messages.map((message) => ({ key: message.id, cells: this.#cells(message, redisKey) }));
     update(
       this.#list,
       rows.length > 0 && table("Dead letters", columns, rows, { class: "cards" }),
@@ -251,16 +262,20 @@ export class DeadLetters {
     );
   }
 
-  /** @param {Api.DeadLetter} message */
-  #cells(message) {
+  /**
+   * @param {Api.DeadLetter} message
+   * @param {string} redisKey
+   */
+  #cells(message, redisKey) {
     const { group } = this.context;
     const { id, attempts, error } = message;
+    const summary = error ? [exactLine(error), cutNote(error, REST_IN_DEAD_LETTER)] : errorText(error);
     const intro = h("p", { class: "muted" }, `Dead letter ${id}`);
     return [
       time(idMillis(id)),
       deadLetterKey(message, group),
       isKnown(attempts) ? count(attempts) : h("span", { class: "muted" }, "-"),
-      fieldsOnRequest(group, error ? exactLine(error) : errorText(error), message, intro),
+      fieldsOnRequest(group, summary, message, { redisKey, id }, intro),
       h("span", { class: "row-actions" }, this.#buttons("", { ids: [id] }, "small")),
     ];
   }

@@ -4,7 +4,7 @@ import { h, badge, isolated, placeholder, table } from "./dom.js";
 import { get, monitoringPath } from "./api.js";
 import { count, plural, shards } from "./format.js";
 import { compareIds, idMillis, placeOf } from "./model.js";
-import { errorText, fieldsOnRequest, preview } from "./payloads.js";
+import { errorText, fieldsOnRequest, preview, REST_IN_DEAD_LETTER } from "./payloads.js";
 import { time } from "./times.js";
 import { groupUrl, keyParameters, queryOf } from "./urls.js";
 
@@ -183,10 +183,20 @@ export class KeySearch {
         time(idMillis(message.id)),
         [h("span", { class: "name" }, message.id), h("small", {}, `shard ${message.shardIndex}`)],
         this.#stateCell(message),
-        fieldsOnRequest(this.group, preview(message), message),
+        fieldsOnRequest(this.group, preview(message), message, this.#entryOf(message)),
       ],
     }));
     return table("Messages", COLUMNS, rows, { class: "cards key-messages" });
+  }
+
+  /**
+   * The fields of a deleted message come from its dead letter.
+   * @param {Api.KeyMessage} message
+   */
+  #entryOf({ streamKey, id, isDeleted, deadLetterId }) {
+    const { stream, name } = this.group;
+    if (isDeleted && deadLetterId) return { redisKey: `${stream}:${name}:dlq`, id: deadLetterId };
+    return { redisKey: streamKey, id };
   }
 
   /** @param {Api.KeyMessage} message */
@@ -204,7 +214,7 @@ export class KeySearch {
         facts.join(", "),
         deadLetterId && [" · ", h("a", { href: deadLetters }, "dead letter")],
       ),
-      lastError && h("div", {}, errorText(lastError)),
+      lastError && h("div", {}, errorText(lastError, deadLetterId ? REST_IN_DEAD_LETTER : undefined)),
       notesOf(message).map((note) => h("small", {}, note)),
     ];
   }

@@ -1,6 +1,6 @@
 // Renders the keys, fields and errors of messages.
 
-import { h, placeholder, table } from "./dom.js";
+import { h, isolated, placeholder, table } from "./dom.js";
 import { get, monitoringPath } from "./api.js";
 import { count, isKnown, plural } from "./format.js";
 import { idMillis, placeOf } from "./model.js";
@@ -12,22 +12,44 @@ import { bytesOf, exact, exactLine, fieldValue, PREVIEW_LENGTH, textOf } from ".
 const MAX_KEY_BYTES = 4_096;
 /** Lists cut a key to 256 bytes, or to the last whole character within them. A shorter key is complete. */
 const MIN_CUT_KEY_BYTES = 253;
+/** Likewise, lists cut an error to 512 bytes. One that was cut to another length ends with `CUT_MARK`. */
+const MIN_CUT_ERROR_BYTES = 509;
+const CUT_MARK = "…";
+/** The coordinator cuts each value of a message that exceeds a page to this length. */
+const CUT_VALUE_BYTES = 65_536;
+
+/** Where to find the rest of a dead letter's error. */
+export const REST_IN_DEAD_LETTER = "the dead letter's field rsc-error has more";
+/** Where to find the rest of a blocked message's error. */
+const REST_IN_LOG = "the consumer's log has more";
+
+/** @typedef {{redisKey: string, id: string}} Entry Where Redis stores a message or a dead letter. */
 
 /** @typedef {Api.Message & Api.MessageRef & {streamKey?: string}} ShardMessage */
 
 /**
  * @param {GroupName} group
  * @param {Api.Message} message
+ * @param {Entry} entry
  */
-function fieldList(group, { fields, omittedBytes }) {
+function fieldList(group, { fields, omittedBytes }, { redisKey, id }) {
   const rows = fields.map(([name, value]) => {
     const isKey = name === "rsc-key" && bytesOf(value).length <= MAX_KEY_BYTES;
-    return [h("dt", {}, exactLine(name)), h("dd", {}, isKey ? keyText(value, group) : fieldValue(value))];
+    const isStart = isKnown(omittedBytes) && bytesOf(value).length >= CUT_VALUE_BYTES;
+    const shown = isKey ? keyText(value, group) : fieldValue(value, { isStart });
+    return [h("dt", {}, exactLine(name)), h("dd", {}, shown)];
   });
   return [
     h("dl", { class: "fields", "data-fixed": true }, rows),
     isKnown(omittedBytes) &&
-      h("p", { class: "muted" }, `Too large to show: ${plural(omittedBytes, "byte")} omitted.`),
+      h(
+        "p",
+        { class: "warning" },
+        `Too large to show: ${plural(omittedBytes, "byte")} omitted. `,
+        `To get all of it, read the entry ${id} of `,
+        isolated(redisKey),
+        " with XRANGE in redis-cli.",
+      ),
   ];
 }
 
@@ -36,13 +58,13 @@ function fieldList(group, { fields, omittedBytes }) {
  * @param {GroupName} group
  * @param {Content} summary
  * @param {Api.Message} message
+ * @param {Entry} entry
  * @param {Content} [intro]
  */
-export function fieldsOnRequest(group, summary, message, intro) {
+export function fieldsOnRequest(group, summary, message, entry, intro) {
   const details = h("details", { class: "one-line", "data-fixed": true }, h("summary", {}, summary));
-  details.addEventListener("toggle", () => details.append(h("div", {}, intro, fieldList(group, message))), {
-    once: true,
-  });
+  const showFields = () => details.append(h("div", {}, intro, fieldList(group, message, entry)));
+  details.addEventListener("toggle", showFields, { once: true });
   return details;
 }
 
@@ -70,7 +92,7 @@ export function messageTable(group, caption, messages) {
         message.streamKey && h("small", { class: "name" }, message.streamKey),
       ],
       time(idMillis(message.id)),
-      fieldList(group, message),
+      fieldList(group, message, { redisKey: `${group.stream}:${message.shardIndex}`, id: message.id }),
     ],
   }));
   return table(caption, ["Id", "Time", "Fields"], rows, { class: "cards messages" });
@@ -149,27 +171,41 @@ export function keyList(keys, group) {
   );
 }
 
-/** @param {Maybe<string>} error */
-export function errorText(error) {
-  return error ? h("span", { class: "last-error" }, exact(error)) : h("span", { class: "muted" }, "no error");
+/**
+ * Renders what follows a listed error that may be the start of a longer one.
+ * @param {string} error
+ * @param {string} rest Where to find the rest.
+ */
+export function cutNote(error, rest = REST_IN_LOG) {
+  const hasMark = error.endsWith(CUT_MARK);
+  if (!hasMark && bytesOf(error).length < MIN_CUT_ERROR_BYTES) return null;
+  return h("small", { class: "cut" }, `${hasMark ? "" : CUT_MARK} (cut; ${rest})`);
+}
+
+/**
+ * @param {Maybe<string>} error
+ * @param {string} [rest] See `cutNote`.
+ * @returns {Content}
+ */
+export function errorText(error, rest) {
+  if (!error) return h("span", { class: "muted" }, "no error");
+  return [h("span", { class: "last-error" }, exact(error)), cutNote(error, rest)];
 }
 
 /**
  * Renders the coordinator's counts by error, of `total` messages.
  * @param {Maybe<Api.ErrorCount[]>} errors
  * @param {number} total
- * @param {(error: string) => string} [urlOf] Makes each error a link.
+ * @param {{rest?: string, select?: (error: string, text: Content) => Content}} options `rest` is that of
+ *   `cutNote`. `select` wraps an error's text in a link or a button.
  */
-export function errorCounts(errors, total, urlOf) {
+export function errorCounts(errors, total, { rest, select } = {}) {
   if (!errors?.length) return null;
   const rows = errors.map(({ error, count: number }) => ({
     key: `error ${error}`,
-    cells: [
-      count(number),
-      urlOf && error ? h("a", { href: urlOf(error) }, errorText(error)) : errorText(error),
-    ],
+    cells: [count(number), select && error ? select(error, errorText(error, rest)) : errorText(error, rest)],
   }));
-  const others = errors.reduce((rest, item) => rest - item.count, total);
+  const others = errors.reduce((remaining, item) => remaining - item.count, total);
   if (others > 0)
     rows.push({ key: "others", cells: [count(others), h("span", { class: "muted" }, "other errors")] });
   const columns = [{ name: "Count", class: "right narrow" }, "Error"];

@@ -3,7 +3,7 @@
 import { h, badge, fact, isolated } from "./dom.js";
 import { chip } from "./map.js";
 import { nextStep } from "./next-step.js";
-import { listedKey } from "./payloads.js";
+import { cutNote, listedKey } from "./payloads.js";
 import { titleBadge } from "./status.js";
 import { countdown, elapsed } from "./times.js";
 import { exact } from "./values.js";
@@ -82,7 +82,14 @@ function problemRow(problem, context, tags) {
       (since || until) && h("dl", { class: "facts" }, times),
     ),
     h("p", { class: "message" }, detail),
-    commonError && h("p", { class: "message" }, "Commonest error: ", h("code", {}, exact(commonError))),
+    commonError &&
+      h(
+        "p",
+        { class: "message" },
+        "Commonest error: ",
+        h("code", {}, exact(commonError)),
+        cutNote(commonError),
+      ),
     key && keyLine(key, context.group),
     tenant && h("p", { class: "message" }, "Tenant with the largest backlog: ", isolated(listedKey(tenant))),
     nextStep(problem.nextStep, context),

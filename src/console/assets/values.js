@@ -130,8 +130,9 @@ function formsOf(value) {
 /**
  * Renders a field's value, with buttons for its other form, the rest of it and a copy.
  * @param {Api.FieldText} value
+ * @param {{isStart?: boolean}} options `isStart` says that the coordinator has sent only the value's start.
  */
-export function fieldValue(value) {
+export function fieldValue(value, { isStart = false } = {}) {
   const forms = formsOf(value);
   const shown = h("span");
   const small = { class: "small" };
@@ -146,7 +147,11 @@ export function fieldValue(value) {
     },
     small,
   );
-  const copyButton = button("copy", () => copy(form.copied ?? form.text()), small);
+  const copyButton = button(
+    isStart ? "copy this part" : "copy",
+    () => copy(form.copied ?? form.text()),
+    small,
+  );
 
   /** @param {{isWhole: boolean}} options */
   function show(options) {
@@ -159,9 +164,9 @@ export function fieldValue(value) {
       shown,
       isEncoded && h("span", { class: "encoding" }, `${form.name} `),
       exact(isCut ? text.slice(0, PREVIEW_LENGTH) : text),
-      isCut && "…",
+      (isCut || isStart) && "…",
     );
-    replace(more, `all ${count(text.length)} characters`);
+    replace(more, `${isStart ? "first" : "all"} ${count(text.length)} characters`);
     replace(toggle, otherForm?.name);
     more.hidden = !isCut;
     toggle.hidden = !otherForm;

@@ -50,7 +50,7 @@ async fn shortens_a_message_that_exceeds_a_page_but_redrives_all_of_it() {
     let fixture = Fixture::new().await;
     fixture.fill_large(DLQ, 1, 5 * MIB);
     let omitted = 5 * MIB - 65_536;
-    let note = format!("rsc-key=k ({omitted} bytes omitted)");
+    let note = format!("rsc-key=k ({omitted} bytes omitted; XRANGE");
     assert!(fixture.rsc("dlq list orders billing --details").await.stdout.contains(&note));
     fixture.expect("dlq redrive orders billing --all --reason r", 0, &["1 dead letter redriven"]).await;
     assert_eq!(fixture.rsc("tail orders --key k --output json").await.json()["omittedBytes"], omitted);

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use rsc_protocol::hash::key_hash;
 use rsc_protocol::monitoring::{EntryId, FieldText};
-use rsc_protocol::pending::shorten_key;
+use rsc_protocol::pending::{cut_with_mark, shorten_key};
 
 use super::gate::Gate;
 use super::queue_state::LastAttempt;
@@ -395,6 +395,5 @@ fn shorten(failure: &Arc<Failure>) -> Arc<Failure> {
     if failure.error.len() <= MAX_PARKED_ERROR {
         return Arc::clone(failure);
     }
-    let end = (0..=MAX_PARKED_ERROR).rfind(|end| failure.error.is_char_boundary(*end)).unwrap_or(0);
-    Arc::new(Failure { error: failure.error[..end].into(), ..**failure })
+    Arc::new(Failure { error: cut_with_mark(&failure.error, MAX_PARKED_ERROR).into(), ..**failure })
 }

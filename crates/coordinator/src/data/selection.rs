@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::HashMap;
 
 use rsc_actors::error::Result;
-use rsc_protocol::pending::shorten_error;
+use rsc_protocol::pending::{CUT_MARK, may_be_cut, shorten_error};
 use rsc_protocol::selection::{ErrorCount, Selection};
 
 use crate::query::condition;
@@ -76,7 +76,12 @@ pub(crate) fn pattern(error: &str) -> String {
         }
         rest = tail;
     }
-    pattern + rest
+    pattern.push_str(rest);
+    // The pattern of a cut error can be short, so its length would not show the cut.
+    if may_be_cut(error) && !pattern.ends_with(CUT_MARK) {
+        pattern.push_str(CUT_MARK);
+    }
+    pattern
 }
 
 /// Counts errors by their pattern.
@@ -133,6 +138,11 @@ mod tests {
         };
         assert!(["503", "order", "order <n>"].into_iter().all(matches));
         assert!(!["order 404", "Order", "n", "<"].into_iter().any(matches));
+    }
+
+    #[test]
+    fn pattern_of_a_cut_error_says_so() {
+        assert_eq!(pattern(&format!("bad token {}", "a1".repeat(300))), "bad token <n>…");
     }
 
     #[test]

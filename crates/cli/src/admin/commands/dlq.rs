@@ -8,7 +8,9 @@ use rsc_protocol::{pluralize, shell_command};
 use serde_json::json;
 
 use super::mutation::{Mutation, Outcome};
-use super::selection::{SelectionArguments, error_lines, error_rows, key_text};
+use super::selection::{
+    REST_IN_DEAD_LETTER, SelectionArguments, error_lines, error_rows, error_text, key_text,
+};
 use super::tail::format_fields;
 use crate::admin::api::client::{Client, monitoring_path};
 use crate::admin::args::{ChangeArguments, CommonArguments, GroupArguments};
@@ -107,7 +109,7 @@ pub(crate) async fn dlq(client: &Client, screen: &Screen, command: &DlqCommand) 
         let count = pluralize(response.count, "dead letter");
         let would_be = if response.dry_run { "would be " } else { "" };
         let mut lines = vec![format!("{count} {would_be}{done} from {}", response.dead_letter_key)];
-        lines.extend(error_lines(&response.errors, response.count));
+        lines.extend(error_lines(&response.errors, response.count, REST_IN_DEAD_LETTER));
         Outcome { is_empty: response.count == 0, ..Outcome::lines(lines) }
     };
     Mutation { method: Method::POST, path: &path, body }.run(client, screen, change, describe).await
@@ -172,7 +174,7 @@ fn print_summary(screen: &Screen, dead_letter_key: &str, summary: &DeadLetterSum
     let count = pluralize(summary.count, "dead letter");
     screen.print(&escaped(&format!("{}{count} in {dead_letter_key}", at_least(summary.is_at_least))))?;
     let mut table = TableBuilder::new(screen, &["COUNT", "ERROR"]).wrappable(&["ERROR"]);
-    for (count, error) in error_rows(&summary.errors, summary.count) {
+    for (count, error) in error_rows(&summary.errors, summary.count, REST_IN_DEAD_LETTER) {
         table.row([plain(count), field(error)]);
     }
     table.print()?;
@@ -187,7 +189,7 @@ fn print_rows(screen: &Screen, dead_letters: &[DeadLetter]) -> CommandResult {
             or_none(dead_letter.key.as_ref().map(key_text)),
             or_none(dead_letter.shard_index.map(|shard| shard.to_string())),
             or_none(dead_letter.attempts.map(|attempts| attempts.to_string())),
-            or_none(dead_letter.error.as_ref()),
+            or_none(dead_letter.error.as_deref().map(|error| error_text(error, REST_IN_DEAD_LETTER))),
         ]
     };
     let mut table = TableBuilder::new(screen, &names).wrappable(&["ERROR"]);

@@ -16,6 +16,7 @@ use rsc_protocol::pluralize;
 use rsc_protocol::search::{KeyMessage, MessageRef, MessageState, SearchResponse};
 use serde_json::json;
 
+use super::selection::{REST_IN_DEAD_LETTER, REST_IN_LOG, error_text};
 use super::tail::{BUFFER_BYTES, PAGE_SIZE, format_without_epoch, time_of};
 use crate::admin::api::client::{Client, monitoring_path};
 use crate::admin::error::CommandResult;
@@ -196,7 +197,9 @@ impl KeySearch<'_> {
             }
             (_, Some(attempts)) => Some(pluralize(attempts, "attempt")),
         });
-        details.extend(status.last_error.as_ref().map(|error| format!("last error: {error}")));
+        let rest = if status.dead_letter_id.is_some() { REST_IN_DEAD_LETTER } else { REST_IN_LOG };
+        let last_error = status.last_error.as_deref().map(|error| error_text(error, rest));
+        details.extend(last_error.map(|error| format!("last error: {error}")));
         details.extend(status.is_skipped.then(|| "skipped".to_owned()));
         details.extend(status.dead_letter_id.map(|id| match status.state {
             Some(MessageState::DeadLettered) => format!("dead letter {id}"),

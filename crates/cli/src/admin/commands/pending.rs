@@ -7,7 +7,7 @@ use rsc_protocol::pending::{KeyState, PendingKey, PendingResponse};
 use rsc_protocol::search::MessageRef;
 use rsc_protocol::{pluralize, shell_command};
 
-use super::selection;
+use super::selection::{self, REST_IN_LOG, error_text};
 use super::tail::format_fields;
 use crate::admin::api::client::{Client, monitoring_path};
 use crate::admin::args::{CommonArguments, GroupArguments};
@@ -151,7 +151,7 @@ fn fields_of(row: &PendingKey) -> [Field; 9] {
         plain(row.attempts),
         or_unknown(row.queue_length),
         owner_field(row),
-        or_none(row.last_error.as_ref()),
+        or_none(row.last_error.as_deref().map(|error| error_text(error, REST_IN_LOG))),
     ]
 }
 
@@ -210,7 +210,8 @@ fn status_lines(status: &KeyStatus) -> Vec<String> {
     }
     let attempts = status.attempts.filter(|attempts| *attempts > 0);
     lines.extend(attempts.map(|attempts| format!("- {} so far", pluralize(attempts, "attempt"))));
-    lines.extend(status.last_error.as_ref().map(|error| format!("- last error: {error}")));
+    let last_error = status.last_error.as_deref().map(|error| error_text(error, REST_IN_LOG));
+    lines.extend(last_error.map(|error| format!("- last error: {error}")));
     lines.extend(status.next_attempt_at.map(|time| format!("- next attempt at {time}")));
     lines.extend(status.is_skipping_backlog.then(|| "- its backlog is being skipped".to_owned()));
     for KeyInShard { shard_index, id, state, waiting, owner } in &status.shards {

@@ -6,6 +6,7 @@ use rsc_protocol::pending::MAX_KEY_BYTES;
 use rsc_protocol::problems::{Action, GroupProblems, NextStep, Problem, ProblemKind, Severity};
 use rsc_protocol::shell_command;
 
+use super::selection::{REST_IN_LOG, error_text};
 use crate::admin::api::client::Client;
 use crate::admin::error::CommandResult;
 use crate::admin::output::format::{Field, Tone, escaped, quoted, toned, unknown, wire_name};
@@ -50,7 +51,8 @@ fn lines<'p>(prefix: &str, names: Names<'_>, problems: impl IntoIterator<Item = 
         let Problem { detail, next_step, common_error, key, tenant, .. } = problem;
         lines.push(headline(prefix, problem));
         lines.push(escaped(&format!("  {detail}")));
-        lines.extend(common_error.iter().map(|error| escaped(&format!("  commonest error: \"{error}\""))));
+        let common_error = common_error.as_deref().map(|error| error_text(error, REST_IN_LOG));
+        lines.extend(common_error.map(|error| escaped(&format!("  commonest error: \"{error}\""))));
         lines.extend(key.iter().map(|key| format!("  {}", describe_key(key))));
         lines.extend(
             tenant.iter().map(|name| {

@@ -7,7 +7,7 @@ use rsc_protocol::pluralize;
 use serde_json::json;
 
 use super::mutation::{Mutation, Outcome};
-use super::selection::{SelectionArguments, error_lines};
+use super::selection::{REST_IN_LOG, SelectionArguments, error_lines};
 use crate::admin::api::client::Client;
 use crate::admin::args::{ChangeArguments, CommonArguments, GroupArguments};
 use crate::admin::error::CommandResult;
@@ -62,7 +62,7 @@ fn describe(response: &RetryResponse) -> Outcome {
             pluralize(*running, "message")
         ));
     }
-    lines.extend(error_lines(errors, total));
+    lines.extend(error_lines(errors, total, REST_IN_LOG));
     if *remaining > 0 {
         lines.push(format!("- {remaining} more match; run the command again"));
     }

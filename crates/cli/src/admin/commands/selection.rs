@@ -5,6 +5,7 @@ use base64::engine::general_purpose::STANDARD;
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 use rsc_protocol::monitoring::FieldText;
+use rsc_protocol::pending::{CUT_MARK, may_be_cut};
 use rsc_protocol::selection::{ErrorCount, Selection};
 use serde_json::{Value, json};
 
@@ -67,25 +68,52 @@ pub(super) fn key_text(key: &FieldText) -> String {
     }
 }
 
+/// Where to find the rest of a dead letter's error.
+pub(super) const REST_IN_DEAD_LETTER: &str = "rsc dlq list --details prints more";
+/// Where to find the rest of a blocked message's error.
+pub(super) const REST_IN_LOG: &str = "the consumer's log has more";
+
+/// Returns a listed error. If it may be the start of a longer one, it says so, and where the `rest` is.
+pub(super) fn error_text(error: &str, rest: &str) -> String {
+    if !may_be_cut(error) {
+        return error.to_owned();
+    }
+    format!("{}{CUT_MARK} (cut; {rest})", error.strip_suffix(CUT_MARK).unwrap_or(error))
+}
+
 const NO_ERROR: &str = "(no error)";
 
 /// Returns the count and the text of each error, and then a row for the rest of `total`.
-pub(super) fn error_rows(errors: &[ErrorCount], total: u64) -> Vec<(u64, &str)> {
+///
+/// `rest` is that of [`error_text`].
+pub(super) fn error_rows(errors: &[ErrorCount], total: u64, rest: &str) -> Vec<(u64, String)> {
     let mut rows = Vec::new();
     for ErrorCount { error, count } in errors {
-        rows.push((*count, if error.is_empty() { NO_ERROR } else { error.as_str() }));
+        rows.push((*count, if error.is_empty() { NO_ERROR.to_owned() } else { error_text(error, rest) }));
     }
     let others = total.saturating_sub(errors.iter().map(|counted| counted.count).sum());
     if others > 0 && !errors.is_empty() {
-        rows.push((others, "(other errors)"));
+        rows.push((others, "(other errors)".to_owned()));
     }
     rows
 }
 
 /// Like [`error_rows`], as lines of a plan.
-pub(super) fn error_lines(errors: &[ErrorCount], total: u64) -> impl Iterator<Item = String> {
-    error_rows(errors, total).into_iter().map(|(count, error)| match error {
+pub(super) fn error_lines(errors: &[ErrorCount], total: u64, rest: &str) -> impl Iterator<Item = String> {
+    error_rows(errors, total, rest).into_iter().map(|(count, error)| match error.as_str() {
         NO_ERROR => format!("- {count} without an error so far"),
         _ => format!("- {count} with error: {error}"),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cut_error_says_where_the_rest_is() {
+        assert_eq!(error_text("timeout", REST_IN_LOG), "timeout");
+        assert_eq!(error_text("time…", REST_IN_LOG), "time… (cut; the consumer's log has more)");
+        assert!(error_text(&"x".repeat(512), REST_IN_LOG).ends_with("x… (cut; the consumer's log has more)"));
+    }
 }

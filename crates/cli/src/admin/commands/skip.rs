@@ -11,7 +11,7 @@ use rsc_protocol::{ShardSet, pluralize, shell_command};
 use serde_json::json;
 
 use super::mutation::{Mutation, Outcome};
-use super::selection::{SelectionArguments, error_lines, key_text};
+use super::selection::{REST_IN_LOG, SelectionArguments, error_lines, key_text};
 use crate::admin::api::client::Client;
 use crate::admin::args::{ChangeArguments, CommonArguments, GroupArguments};
 use crate::admin::error::CommandResult;
@@ -181,7 +181,7 @@ fn describe_selected(GroupArguments { stream, group }: &GroupArguments, response
         "{} {verb}dead-lettered to {dead_letter_key}",
         pluralize(total - handled - deleted, "message")
     )];
-    lines.extend(error_lines(errors, total));
+    lines.extend(error_lines(errors, total, REST_IN_LOG));
     let keys: BTreeSet<String> =
         messages.iter().filter_map(|message| message.key.as_ref()).map(key_text).collect();
     if !keys.is_empty() {

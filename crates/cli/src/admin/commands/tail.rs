@@ -464,6 +464,8 @@ fn push_fields(line: &mut String, message: &Message, is_shown: impl Fn(&[u8]) ->
         separator = " ";
     }
     if let Some(bytes) = message.omitted_bytes {
-        line.push_str(&format!("{separator}({bytes} bytes omitted)"));
+        line.push_str(&format!(
+            "{separator}({bytes} bytes omitted; XRANGE in redis-cli reads the whole message)"
+        ));
     }
 }

@@ -14,7 +14,7 @@ use rsc_protocol::keys::{dead_letter_key, fence_key, mailbox_key, shard_key};
 use rsc_protocol::lag::ENTRIES_READ_LUA;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::ordering::OWNER_FIELD_PREFIX;
-use rsc_protocol::pending::REPORT_FIELD;
+use rsc_protocol::pending::{CUT_MARK, REPORT_FIELD};
 use serde_json::json;
 
 use super::scripts::{self, Script};
@@ -261,7 +261,11 @@ impl Commands {
     /// Returns the names and values of a dead letter as the arguments of an empty command.
     fn dead_letter_fields(&self, letter: &DeadLetter) -> Cmd {
         let entry = &letter.entry;
-        let error: String = letter.error.chars().take(MAX_ERROR_LENGTH).collect();
+        let mut error: String = letter.error.chars().take(MAX_ERROR_LENGTH).collect();
+        if error.len() < letter.error.len() {
+            error.pop();
+            error.push_str(CUT_MARK);
+        }
         let mut fields = Cmd::new();
         fields.arg(dead_letter::STREAM).arg(&self.shard).arg(dead_letter::ID).arg(entry.id());
         fields.arg(dead_letter::DELIVERIES).arg(letter.deliveries);
