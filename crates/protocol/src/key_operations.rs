@@ -75,7 +75,7 @@ pub struct RetryRequest {
     /// Select the messages that are counted under this `error` in `errors`. Needs the `MESSAGES` role.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub exact_error: Option<String>,
-    /// Select every message that waits for another attempt, or is in a long one.
+    /// Select every message that waits for another attempt, or is in one after a failure or a timeout.
     #[serde(default)]
     pub all: bool,
     /// Limit the selection to these messages.
@@ -98,7 +98,7 @@ impl RetryRequest {
     }
 }
 
-/// Response of `POST …/retry`. It has message data only if the request has a `key` or an `error`.
+/// Response of `POST …/retry`. Only `errors` is message data.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -109,7 +109,7 @@ pub struct RetryResponse {
     pub messages: Vec<MessageRef>,
     /// How many of those messages are in a call, which has to end first.
     pub running: u64,
-    /// The 20 most frequent errors of those messages.
+    /// The 20 most frequent errors of those messages. Needs a selection, or the `MESSAGES` role.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub errors: Vec<ErrorCount>,
     /// The number of further messages that match the selection, and need another request.

@@ -117,13 +117,21 @@ pub(crate) async fn retry(
     let requested = audited_selection(&selection);
     record_change(&http, &requested, ());
     check_selection(&http, &state, &selection)?;
-    let response = state.coordinator.data().retry(&group, request).await?;
+    let mut response = state.coordinator.data().retry(&group, request).await?;
+    if !may_see_errors(&http, &state, &selection) {
+        response.errors.clear();
+    }
     record_change(
         &http,
         &requested,
         json!({"count": response.messages.len(), "remaining": response.remaining}),
     );
     Ok(json_response(HttpResponse::Ok(), &response))
+}
+
+/// A user who may select messages may also see their errors.
+fn may_see_errors(http: &HttpRequest, state: &AppState, selection: &Selection) -> bool {
+    !selection.is_empty() || may_see_messages(http, state)
 }
 
 /// Names the conditions of a selection. Their texts are message data.
@@ -183,8 +191,7 @@ pub(crate) async fn change_dead_letters(
     let requested = audited_selection(&selection);
     record_change(&http, &requested, ());
     check_selection(&http, &state, &selection)?;
-    // A user who may select messages may also see their errors.
-    let shows_errors = !selection.is_empty() || may_see_messages(&http, &state);
+    let shows_errors = may_see_errors(&http, &state, &selection);
     let response = state.coordinator.data().change_dead_letters(&group, action, request).await?;
     let counts = response.clone().without_message_data();
     record_change(&http, &requested, &counts);

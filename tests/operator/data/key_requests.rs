@@ -150,6 +150,20 @@ async fn retry_covers_a_running_attempt_whatever_other_shards_support() {
 }
 
 #[tokio::test]
+async fn retry_of_all_counts_failing_messages_and_lists_their_errors() {
+    let fixture = Fixture::new(1).await;
+    let keys = json!([
+        {"id": "1-1", "state": "FAILING", "attempts": 3, "queueLength": 1, "lastError": "down"},
+        {"id": "1-2", "state": "RUNNING", "attempts": 3, "queueLength": 1, "lastError": "down"},
+        {"id": "1-3", "state": "RUNNING", "attempts": 1, "queueLength": 1},
+    ]);
+    fixture.set(0, "report", &json!({"memberId": "m", "keyList": "COMPLETE", "keys": keys}).to_string());
+    let retried = fixture.post("retry", json!({"all": true})).await.success();
+    assert_eq!(retried["errors"], json!([{"error": "down", "count": 2}]));
+    assert_eq!(fixture.requests(0), "retry:1-1:3 retry:1-2:3");
+}
+
+#[tokio::test]
 async fn status_adds_up_the_rows_that_still_apply() {
     let fixture = Fixture::new(2).await;
     let _owner = fixture.add_owner().await;

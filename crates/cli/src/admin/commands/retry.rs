@@ -24,7 +24,7 @@ use crate::admin::output::screen::Screen;
 pub struct RetryArguments {
     #[command(flatten)]
     group: GroupArguments,
-    /// Select every message that waits for another attempt, or is in a long one
+    /// Select every message that waits for another attempt, or is in one after a failure or a timeout
     #[arg(long, conflicts_with = "selection")]
     all: bool,
     #[command(flatten)]

@@ -51,12 +51,12 @@ struct Target {
     id: EntryId,
     deliveries: u64,
     is_running: bool,
-    /// Only a selection may see it.
+    /// Message data, which not every caller may see.
     last_error: Option<String>,
 }
 
 impl DataOperations {
-    /// Makes the selected messages that wait for another attempt due now.
+    /// Makes the selected messages that wait for another attempt due now. The response has their errors.
     ///
     /// # Errors
     /// Same as [`Queries::metadata`](crate::Queries::metadata), plus `SKIP_NOT_SUPPORTED`.
@@ -72,6 +72,16 @@ impl DataOperations {
         let retry = Retry { data: Arc::clone(self), group: group.clone(), selection, only, deadline };
         let operation = async move { retry.run(dry_run).await };
         self.run_request("retry", dry_run, operation).await
+    }
+}
+
+/// Returns whether a retry covers a message. It outlasts a running attempt, and ends the delay that follows.
+fn is_retryable(row: &KeyReport, selection: &Selection) -> bool {
+    match row.state {
+        KeyState::Failing | KeyState::Delayed | KeyState::Overdue => true,
+        // A call that is merely long is not failing. Whoever names its key may know that it is about to fail.
+        KeyState::Running => row.last_error.is_some() || selection.key.is_some(),
+        KeyState::Held | KeyState::Busy | KeyState::Behind | KeyState::Ok | KeyState::Unknown => false,
     }
 }
 
@@ -110,9 +120,7 @@ impl Retry {
                 response.messages.push(MessageRef { id: target.id, shard_index: shard });
             }
         }
-        if !self.selection.is_empty() {
-            response.errors = errors.most_frequent();
-        }
+        response.errors = errors.most_frequent();
         if !without_owner.is_empty() {
             response.warnings.push(format!("the retries in {} wait for an owner", without_owner.describe()));
         }
@@ -193,8 +201,7 @@ impl Retry {
         unexamined.keys += blocked.unlisted.min(pending);
         let is_selected = |row: &&KeyReport| {
             let message = MessageRef { id: row.id, shard_index: shard };
-            // The request outlasts a running attempt, and ends the delay that follows it.
-            matches!(row.state, KeyState::Failing | KeyState::Delayed | KeyState::Running | KeyState::Overdue)
+            is_retryable(row, &self.selection)
                 && matches_key(&self.selection, blocked.whole_key(row.id, key).map(FieldText::as_ref))
                 && matches_error(&self.selection, row.last_error.as_deref())
                 && self.only.as_ref().is_none_or(|only| only.contains(&message))
@@ -202,8 +209,8 @@ impl Retry {
         let ids: Vec<EntryId> = blocked.rows.values().filter(is_selected).map(|row| row.id).collect();
         for ids in ids.chunks(BATCH_SIZE) {
             for (id, deliveries) in read_pending(&self.data, &self.group, shard, ids).await?.entries {
-                let is_running = blocked.rows.get(&id).is_some_and(|row| row.state.is_in_handler());
-                let row = blocked.rows.get(&id).filter(|_| !self.selection.is_empty());
+                let row = blocked.rows.get(&id);
+                let is_running = row.is_some_and(|row| row.state.is_in_handler());
                 let last_error = row.and_then(|row| row.last_error.clone());
                 targets.push(Target { id, deliveries, is_running, last_error });
             }
