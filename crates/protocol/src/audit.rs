@@ -66,6 +66,8 @@ open_enum! {
     pub enum AuditOutcome {
         /// The change was committed.
         Done,
+        /// The request was accepted, but everything already was as requested.
+        Unchanged,
         /// A dry run; nothing changed.
         Planned,
         /// The request was unauthorised or invalid; nothing changed.

@@ -305,6 +305,9 @@ pub struct ControlsResponse {
     pub heartbeat_interval_ms: u64,
     /// The group's controls after the request.
     pub controls: Controls,
+    /// Whether the controls already were as requested, so that the request changes nothing.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_unchanged: bool,
     /// For a seek: its effect at the time of the request.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub impact: Option<SeekImpact>,

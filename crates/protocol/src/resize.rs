@@ -217,6 +217,9 @@ pub struct MigrationResponse {
     /// Warnings about messages that stay unread, in the response to a rollback (extension).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
+    /// Whether this answers a rollback that an earlier request had already started (extension).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_unchanged: bool,
     /// Whether this is the plan of a rollback. The other fields show the state before it (extension).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub dry_run: bool,

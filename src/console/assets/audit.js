@@ -14,6 +14,7 @@ const COLUMNS = ["Time", "User", "Action", "Reason", "Outcome", "Change"];
 /** @type {Record<Api.AuditOutcome, string>} */
 const KINDS = {
   DONE: "good",
+  UNCHANGED: "",
   PLANNED: "",
   REFUSED: "bad",
   FAILED: "bad",

@@ -4,7 +4,7 @@ import { h, isolated } from "./dom.js";
 import { adminPath, get, post, remove } from "./api.js";
 import { confirmChange, confirmPlan } from "./changes.js";
 import { durationField, positionField, textField } from "./fields.js";
-import { count, duration, isKnown, plural } from "./format.js";
+import { count, duration, isKnown, plural, shards as shardList } from "./format.js";
 import { time } from "./times.js";
 
 /** The highest value of `streams.max-shard-count`. */
@@ -93,7 +93,7 @@ export function settings(context, shown) {
     action: "Configure",
     send,
     report: (result) =>
-      `The lease is ${duration(result.memberLeaseTtlMs)}, and the rebalance timeout ${duration(result.rebalanceTimeoutMs)}.`,
+      `${result.isUnchanged ? "Nothing was changed. " : ""}The lease is ${duration(result.memberLeaseTtlMs)}, and the rebalance timeout ${duration(result.rebalanceTimeoutMs)}.`,
   });
 }
 
@@ -113,10 +113,7 @@ export function pause(context) {
         durationMs: length.value(),
         ...body,
       }),
-    report: ({ controls }) => {
-      const until = controls.pauses?.at(-1)?.until;
-      return until ? ["Paused until ", time(until), "."] : "Paused until it is resumed.";
-    },
+    report: describeNewPause,
   });
 }
 
@@ -130,8 +127,7 @@ export function resume(context) {
     action: "Resume",
     /** @returns {Promise<Api.ControlsResponse>} */
     send: (body) => post(adminPath(context.group, "resume"), { shards: shards.value(), ...body }),
-    report: ({ controls }) =>
-      controls.pauses?.length ? "Resumed. Other shards are still paused." : "Resumed.",
+    report: describeResumption,
   });
 }
 
@@ -143,8 +139,50 @@ export function cancelSeek(context) {
     action: "Stop the seek",
     /** @returns {Promise<Api.ControlsResponse>} */
     send: (body) => remove(adminPath(context.group, "seek"), body),
-    report: () => "The seek was stopped.",
+    report: describeStoppedSeek,
   });
+}
+
+/**
+ * Says when the shards of the newest pause continue. A shard waits for the last of its pauses.
+ * @param {Api.ControlsResponse} response
+ * @returns {Content}
+ */
+function describeNewPause({ controls: { pauses = [] } }) {
+  const newest = pauses.at(-1);
+  const end = newest?.until;
+  if (!end) return "Paused until it is resumed.";
+  const longer = pauses.flatMap((other) => {
+    if (other.until && Date.parse(other.until) <= Date.parse(end)) return [];
+    const shared = (newest.shards ?? other.shards ?? []).filter(({ shardIndex }) =>
+      covers(other, shardIndex),
+    );
+    if (!shared.length) return [];
+    const until = other.until ? time(other.until) : "it is resumed";
+    return [`Another pause keeps ${shardList(shared)} paused until `, until, ". "];
+  });
+  return longer.length ? [longer, "This one ends at ", time(end), "."] : ["Paused until ", time(end), "."];
+}
+
+/**
+ * @param {Api.Pause} pause
+ * @param {number} index
+ */
+function covers({ shards, resumed = [] }, index) {
+  const isShard = (/** @type {Api.ShardRef} */ { shardIndex }) => shardIndex === index;
+  return (shards?.some(isShard) ?? true) && !resumed.some(isShard);
+}
+
+/** @param {Api.ControlsResponse} response */
+function describeResumption({ isUnchanged, controls }) {
+  const outcome = isUnchanged ? "Nothing was changed: none of these shards was paused." : "Resumed.";
+  return controls.pauses?.length ? `${outcome} Other shards are still paused.` : outcome;
+}
+
+/** @param {Api.ControlsResponse} response */
+function describeStoppedSeek({ isUnchanged, controls }) {
+  if (controls.seek && !controls.seek.cancelled) return "Nothing was changed: all cursors had already moved.";
+  return isUnchanged ? "Nothing was changed: the seek had already been stopped." : "The seek was stopped.";
 }
 
 /**

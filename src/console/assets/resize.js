@@ -157,18 +157,33 @@ export function rollBack(context, migration) {
     action: "Roll back",
     plan: send,
     send,
-    show: ({ fromShardCount, toShardCount }) =>
-      h(
-        "p",
-        {},
-        `Producers go back to ${plural(fromShardCount, "shard")} in every group; `,
-        toShardCount > fromShardCount
-          ? "the added shards are drained and removed"
-          : "the shards being removed are kept",
-        ". No messages are lost.",
-      ),
-    report: (result) => `The rollback to ${plural(result.fromShardCount, "shard")} has started.`,
+    show: (plan) => h("p", {}, describeRollbackPlan(plan)),
+    canConfirm: (plan) => !plan.rollback,
+    report: describeRollback,
   });
+}
+
+/** @param {Api.MigrationResponse} plan */
+function describeRollbackPlan(plan) {
+  if (plan.rollback) return `Nothing would be changed: the rollback has already ${rollbackProgress(plan)}.`;
+  const { fromShardCount, toShardCount } = plan;
+  const effect =
+    toShardCount > fromShardCount
+      ? "the added shards are drained and removed"
+      : "the shards being removed are kept";
+  return `Producers go back to ${plural(fromShardCount, "shard")} in every group; ${effect}. No messages are lost.`;
+}
+
+/** @param {Api.MigrationResponse} result */
+function describeRollback(result) {
+  const progress = rollbackProgress(result);
+  if (result.isUnchanged) return `Nothing was changed: the rollback had already ${progress}.`;
+  return `The rollback to ${plural(result.fromShardCount, "shard")} has ${progress}.`;
+}
+
+/** @param {Api.MigrationResponse} migration */
+function rollbackProgress({ state }) {
+  return state === "ROLLED_BACK" ? "finished" : "started";
 }
 
 /** @param {Api.RepairResponse} repair */

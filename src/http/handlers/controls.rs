@@ -8,7 +8,7 @@ use serde::de::DeserializeOwned;
 use crate::http::error::ApiError;
 use crate::http::extract::body::JsonBody;
 use crate::http::extract::names::GroupPath;
-use crate::http::middleware::audit::record_change;
+use crate::http::middleware::audit::{record_change, record_no_change};
 use crate::http::response::json_response;
 use crate::http::state::AppState;
 
@@ -29,6 +29,9 @@ pub(crate) async fn change<Body: DeserializeOwned + Into<ControlRequest> + 'stat
 ) -> Result<HttpResponse, ApiError> {
     let (before, response) = state.coordinator.groups().control(&group, body.into()).await?;
     record_change(&http, before, &response);
+    if response.is_unchanged {
+        record_no_change(&http);
+    }
     let started_seek = response.impact.is_some() && !response.dry_run;
     Ok(json_response(if started_seek { HttpResponse::Accepted() } else { HttpResponse::Ok() }, &response))
 }

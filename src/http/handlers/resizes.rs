@@ -7,13 +7,13 @@ use rsc_coordinator::{GroupQuery, RollbackOutcome, ScaleOutcome};
 use rsc_protocol::GroupKey;
 use rsc_protocol::ordering::GiveUpOrderRequest;
 use rsc_protocol::problems::GroupProblems;
-use rsc_protocol::resize::{RollbackRequest, ScaleRequest};
+use rsc_protocol::resize::{NOOP, RollbackRequest, ScaleRequest};
 use serde_json::json;
 
 use crate::http::error::ApiError;
 use crate::http::extract::body::JsonBody;
 use crate::http::extract::names::{GroupPath, MigrationPath, StreamPath};
-use crate::http::middleware::audit::record_change;
+use crate::http::middleware::audit::{record_change, record_no_change};
 use crate::http::response::json_response;
 use crate::http::state::AppState;
 
@@ -46,6 +46,9 @@ async fn scale(
 ) -> Result<HttpResponse, ApiError> {
     Ok(match state.coordinator.resizes().scale(stream_prefix, group, request).await? {
         ScaleOutcome::Done(response) => {
+            if response.resharding_id == NOOP {
+                record_no_change(http);
+            }
             if let Some(migration) = response.migrations.first() {
                 let original = json!({"shardCount": migration.from_shard_count});
                 let resized =
@@ -72,12 +75,15 @@ pub(crate) async fn roll_back(
     state: Data<AppState>,
     JsonBody(request): JsonBody<RollbackRequest>,
 ) -> Result<HttpResponse, ApiError> {
-    let RollbackOutcome { migration, is_repeat } =
+    let RollbackOutcome { mut migration, is_repeat } =
         state.coordinator.resizes().roll_back(&group, &resharding_id, request).await?;
+    migration.is_unchanged = is_repeat;
     if migration.dry_run {
         return Ok(json_response(HttpResponse::Ok(), &migration));
     }
-    if !is_repeat {
+    if is_repeat {
+        record_no_change(&http);
+    } else {
         let original = json!({"shardCount": migration.from_shard_count, "state": migration.state});
         let resized =
             json!({"shardCount": migration.to_shard_count, "reshardingId": migration.resharding_id});

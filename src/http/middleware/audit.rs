@@ -61,6 +61,14 @@ pub(crate) fn record_change(request: &HttpRequest, before: impl Serialize, after
     request.extensions_mut().insert(change);
 }
 
+/// A request extension through which a handler reports that there was nothing to change.
+struct NoChange;
+
+/// Gives the audit entry of a successful request the outcome `UNCHANGED`.
+pub(crate) fn record_no_change(request: &HttpRequest) {
+    request.extensions_mut().insert(NoChange);
+}
+
 /// A pending audit entry. If dropped unfinished (shutdown or panic), it is written as `UNANSWERED`.
 pub(crate) struct AuditGuard {
     state: Data<AppState>,
@@ -68,6 +76,8 @@ pub(crate) struct AuditGuard {
     entry: Option<AuditEntry>,
     /// Whether the body selects by key or by error, which the entry must not reveal.
     has_message_data: bool,
+    /// The outcome if the request succeeds and is no dry run.
+    success: AuditOutcome,
 }
 
 impl AuditGuard {
@@ -96,7 +106,13 @@ impl AuditGuard {
             after: None,
             body_sha256: None,
         };
-        Ok(AuditGuard { state, caller, entry: Some(entry), has_message_data: false })
+        Ok(AuditGuard {
+            state,
+            caller,
+            entry: Some(entry),
+            has_message_data: false,
+            success: AuditOutcome::Done,
+        })
     }
 
     /// Records the body's hash and audited fields, even if the rest of it is invalid.
@@ -168,6 +184,9 @@ impl AuditGuard {
             entry.before = change.before;
             entry.after = change.after;
         }
+        if response.request().extensions().contains::<NoChange>() {
+            self.success = AuditOutcome::Unchanged;
+        }
         let error = response.response().extensions().get::<ApiError>().cloned();
         self.finish(response.status(), error).await;
     }
@@ -186,7 +205,7 @@ impl AuditGuard {
             _ if status.is_server_error() => AuditOutcome::Failed,
             _ if !status.is_success() => AuditOutcome::Refused,
             _ if entry.dry_run => AuditOutcome::Planned,
-            _ => AuditOutcome::Done,
+            _ => self.success,
         };
         if let Some(error) = error {
             entry.error_code = Some(error.code);

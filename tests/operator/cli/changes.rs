@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use rsc_protocol::GroupKey;
 use rsc_protocol::admin::GroupState;
 use rsc_protocol::resize::MigrationState;
-use rsc_testkit::{Cli, Daemon, Member, RedisServer, Stream, heartbeat_until_stable};
+use rsc_testkit::{Cli, Daemon, Member, RedisServer, Stream, heartbeat_until_stable, wait_until};
 
 #[tokio::test]
 async fn dry_run_changes_nothing_and_agrees_with_the_real_command() {
@@ -245,7 +245,11 @@ async fn rolls_back_migration() {
     let completed = stream.scale(3).await;
     stream.wait_for(&completed, MigrationState::Deprecated).await;
     let repeated = cli.run(&again).await.expect_success();
-    assert_eq!(repeated.stdout, format!("migration {id} is ROLLED_BACK\n"));
+    assert_eq!(repeated.stdout, format!("nothing was changed: migration {id} is ROLLED_BACK\n"));
+    wait_until("the audit log says that the repeat changed nothing", async || {
+        cli.run(&["audit"]).await.stdout.contains("UNCHANGED")
+    })
+    .await;
     for command in ["migrations", "events"] {
         let shown = cli.run(&[command, "orders", "g"]).await.expect_success().stdout;
         assert!(shown.contains("COMPLETED") && !shown.contains("DEPRECATED"), "{shown}");

@@ -98,6 +98,10 @@ async fn settings_are_validated_and_audited() {
         ("events orders g", 0, "the lease is now 3000 ms"),
         ("audit", 0, "change_settings"),
         ("pause orders g --for 0s", 2, "durationMs must be at least 1, but is 0"),
+        ("resume orders g --shard 1", 0, "nothing was changed: no shard is paused"),
+        ("pause orders g", 0, "all shards are paused until resumed"),
+        ("pause orders g --shard 1 --for 1h", 0, "only when the last of its pauses has ended"),
+        ("resume orders g", 0, "no shard is paused"),
         ("pause orders g --shard 12", 3, "does not read shard 12"),
         ("seek orders g --to 2999-01-01T00:00:00Z --reason r", 2, "is in the future"),
     ] {

@@ -122,7 +122,9 @@ pub(crate) async fn plan(admin: &GroupAdmin, key: &GroupKey, request: ControlReq
     }
     let confirm_with =
         dry_run.then(|| Box::new(Confirmation { plan: Some(limit), to, ..Confirmation::default() }));
-    let response = ControlsResponse { dry_run, impact, confirm_with, ..response(settings, controls) };
+    let is_unchanged = controls == group.controls;
+    let response =
+        ControlsResponse { dry_run, is_unchanged, impact, confirm_with, ..response(settings, controls) };
     Ok(ControlPlan {
         command: command.limited_to(confirmed),
         before: group.controls,
@@ -212,6 +214,7 @@ pub(crate) fn response(settings: &CoordinatorSettings, controls: Controls) -> Co
         rebalance_timeout_ms: timing.rebalance_timeout_ms,
         heartbeat_interval_ms: timing.heartbeat_interval_ms,
         controls,
+        is_unchanged: false,
         impact: None,
         confirm_with: None,
     }

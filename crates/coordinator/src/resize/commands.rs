@@ -378,6 +378,7 @@ fn noop(prefix: &str, count: u32, groups: &[Group]) -> ScaleResponse {
         can_be_rolled_back: false,
 
         warnings: Vec::new(),
+        is_unchanged: false,
         dry_run: false,
         confirm_with: None,
     };

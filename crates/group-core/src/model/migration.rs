@@ -301,6 +301,7 @@ impl Migration {
             drain: Vec::new(),
             can_be_rolled_back: !self.is_irreversible(),
             warnings: Vec::new(),
+            is_unchanged: false,
             dry_run: false,
             confirm_with: None,
         }

@@ -120,7 +120,7 @@ fn print_entries(screen: &Screen, page: &AuditResponse) -> CommandResult {
 fn outcome_field(outcome: AuditOutcome) -> Field {
     let tone = match outcome {
         AuditOutcome::Done => Tone::Good,
-        AuditOutcome::Planned => Tone::Dim,
+        AuditOutcome::Planned | AuditOutcome::Unchanged => Tone::Dim,
         AuditOutcome::Refused | AuditOutcome::Failed | AuditOutcome::Unknown | AuditOutcome::Unanswered => {
             Tone::Bad
         }

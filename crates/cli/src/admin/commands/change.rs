@@ -146,11 +146,12 @@ pub(crate) async fn roll_back(
     let was_running =
         client.fetch::<MigrationResponse>(&path).await.is_ok_and(|row| !row.state.is_terminal());
     let describe = |row: MigrationResponse| {
-        Outcome::line(if row.dry_run {
-            describe_rollback_plan(&row)
-        } else {
-            describe_rollback(&row, was_running)
-        })
+        if !row.dry_run {
+            return Outcome::line(describe_rollback(&row, was_running));
+        }
+        // With --wait, the request goes ahead, because the waiter reports on its response.
+        let is_empty = row.state.is_rollback() && row.state.is_terminal() && !arguments.wait.is_requested();
+        Outcome { is_empty, ..Outcome::line(describe_rollback_plan(&row)) }
     };
     let path = ["streams", stream, "groups", group, "migrations", id, "rollback"];
     let body = json!({"rejectIfBlocked": arguments.force.rejects_if_blocked()});
@@ -181,8 +182,9 @@ fn describe_rollback_plan(row: &MigrationResponse) -> String {
 }
 
 fn describe_rollback(row: &MigrationResponse, was_running: bool) -> String {
-    let status = format!("migration {} is {}", row.resharding_id, migration_state(row));
-    if row.state.is_terminal() && !was_running {
+    let unchanged = if row.is_unchanged { "nothing was changed: " } else { "" };
+    let status = format!("{unchanged}migration {} is {}", row.resharding_id, migration_state(row));
+    if row.state.is_terminal() && (row.is_unchanged || !was_running) {
         // The rollback may be old, and later resizes may have changed the stream again.
         return status;
     }

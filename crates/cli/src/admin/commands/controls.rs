@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::Args;
 use reqwest::Method;
-use rsc_protocol::controls::{ControlsResponse, Position, Seek, SeekImpact};
+use rsc_protocol::controls::{ControlsResponse, Pause, Position, Seek, SeekImpact};
 use rsc_protocol::diagnostics::{Assignments, ShardState};
 use rsc_protocol::pluralize;
 use rsc_protocol::problems::ProblemKind;
@@ -135,7 +135,13 @@ fn print(
         return screen.json(&body.text);
     }
     let response = &body.value;
-    let prefix = if response.dry_run { "dry run, nothing was changed: " } else { "" };
+    let prefix = if response.dry_run {
+        "dry run, nothing was changed: "
+    } else if response.is_unchanged {
+        "nothing was changed: "
+    } else {
+        ""
+    };
     screen.print(&escaped(&format!("{prefix}{}", describe(response))))
 }
 
@@ -185,9 +191,25 @@ fn describe_pauses(response: &ControlsResponse) -> String {
     if pauses.is_empty() { "no shard is paused".to_owned() } else { pauses.join("; ") }
 }
 
+/// Like [`describe_pauses`], and says so if the newest pause does not decide when its shards continue.
+fn describe_new_pause(response: &ControlsResponse) -> String {
+    let pauses = describe_pauses(response);
+    let Some((new, earlier)) = response.controls.pauses.split_last() else { return pauses };
+    if earlier.iter().any(|other| outlasts(other, new)) {
+        return format!("{pauses}. A shard continues only when the last of its pauses has ended");
+    }
+    pauses
+}
+
+/// Returns whether `other` keeps a shard of `new` paused after `new` has ended.
+fn outlasts(other: &Pause, new: &Pause) -> bool {
+    let ends_later = new.until.is_some_and(|end| other.until.is_none_or(|other_end| other_end > end));
+    ends_later && new.shards.as_ref().is_none_or(|shards| shards.iter().any(|shard| other.covers(shard)))
+}
+
 pub(crate) async fn pause(client: &Client, screen: &Screen, arguments: &PauseArguments) -> CommandResult {
     let body = json!({"shards": arguments.only.indexes(), "durationMs": arguments.duration});
-    print(screen, &arguments.control.send(client, Method::POST, "pause", body).await?, describe_pauses)
+    print(screen, &arguments.control.send(client, Method::POST, "pause", body).await?, describe_new_pause)
 }
 
 pub(crate) async fn resume(client: &Client, screen: &Screen, arguments: &ResumeArguments) -> CommandResult {
