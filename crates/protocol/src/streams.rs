@@ -57,7 +57,7 @@ pub struct StreamSummary {
     pub shard_count: Option<u32>,
     /// The stream's groups, sorted.
     pub consumer_groups: Vec<String>,
-    /// Messages stored, from the latest lag sample; `null` without a current one.
+    /// Messages stored, including those in removed shards; `null` without a current lag sample.
     #[serde(default)]
     pub length: Option<u64>,
     /// Redis's estimate of the memory that they take, or `null`.

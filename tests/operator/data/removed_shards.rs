@@ -48,6 +48,19 @@ async fn a_deleted_shard_stays_until_its_messages_leave_the_window() {
 }
 
 #[tokio::test]
+async fn the_list_of_streams_counts_a_kept_shard() {
+    let fixture = Fixture::new().await;
+    fixture.fill_acknowledged("orders:0", "1-1");
+    fixture.fill_acknowledged("orders:1", "1-1");
+    fixture.fill_acknowledged("orders:1", "1-2");
+    fixture.expect("scale orders 1 --retire keep --reason r --wait", 0, &["completed"]).await;
+    // No sample from before the scale-in has this message.
+    fixture.fill_acknowledged("orders:0", "1-2");
+    let length = async || fixture.rsc("streams --output json").await.json()["streams"][0]["length"].as_u64();
+    wait_until("both shards are counted", async || length().await == Some(4)).await;
+}
+
+#[tokio::test]
 async fn a_replay_names_the_history_that_went_with_a_deleted_shard() {
     let fixture = Fixture::new().await;
     fixture.fill_acknowledged("orders:1", "4999-0");

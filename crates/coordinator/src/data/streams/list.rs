@@ -4,18 +4,24 @@ use std::collections::BTreeMap;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use rsc_actors::error::Result;
+use rsc_actors::storage::Storage;
 use rsc_actors::storage::catalog::Catalog;
 use rsc_actors::storage::index::{IndexEntry, resolve};
-use rsc_group_core::Group;
+use rsc_group_core::{Group, ShardSet};
 use rsc_protocol::GroupKey;
+use rsc_protocol::lag::Backlog;
 use rsc_protocol::streams::{StreamList, StreamSummary};
-use rsc_store::{StoreError, StreamSettings};
+use rsc_store::{ShardSample, StoreError, StreamSettings};
 
 use crate::data::DataOperations;
 use crate::data::stream::{MAX_IN_FLIGHT, failed};
+use crate::stream::managed_keys::{ManagedKeys, without_foreign_keys};
+use crate::stream::samples;
 
 impl DataOperations {
     /// Lists the first `limit` streams whose prefix `include` accepts.
+    ///
+    /// Their sizes cover only the removed shards. The lag sampler's `complete_stream` adds the others.
     ///
     /// # Errors
     /// `REDIS_UNAVAILABLE`.
@@ -74,6 +80,22 @@ async fn read_group(catalog: &Catalog, candidates: Vec<GroupKey>) -> Result<Opti
     }
 }
 
+/// Measures the shards at or above the shard count. A scale-in can keep them for longer than its group's
+/// metadata, and so the lag samples, know of them.
+async fn measure_removed_shards(storage: &Storage, group: &Group) -> Result<Backlog, StoreError> {
+    let Some(messages) = storage.store.message_store() else { return Ok(Backlog::sum([])) };
+    let prefix = group.key.stream_prefix();
+    let listed = ManagedKeys::load(storage, prefix, &[group]).await?.shards();
+    let removed = listed.minus(&ShardSet::from(0..group.shard_count));
+    let kept = without_foreign_keys(storage, messages, prefix, std::slice::from_ref(group), &removed).await?;
+    let names = [group.key.consumer_group().to_owned()];
+    let sampled = samples::sample_now(messages, prefix, &kept, &names).await?;
+    Ok(Backlog::sum(sampled.values().filter_map(|sample| match sample {
+        ShardSample::Stream(shard) => Some(samples::backlog(shard, group.key.consumer_group())),
+        ShardSample::Absent | ShardSample::OtherType(_) => None,
+    })))
+}
+
 async fn summarize(
     data: &DataOperations,
     stream_prefix: String,
@@ -82,9 +104,12 @@ async fn summarize(
 ) -> Result<StreamSummary, StoreError> {
     groups.sort();
     let mut shard_count = None;
+    let mut removed = None;
     for group in &groups {
         if let Some(group) = read_group(&data.catalog, vec![group.clone()]).await? {
             shard_count = Some(group.shard_count);
+            // A shard that cannot be read makes the stream's size unknown, and must not hide the list.
+            removed = measure_removed_shards(&data.storage, &group).await.ok();
             break;
         }
     }
@@ -95,8 +120,8 @@ async fn summarize(
         stream_prefix,
         shard_count,
         consumer_groups: groups.iter().map(|group| group.consumer_group().to_owned()).collect(),
-        length: None,
-        memory_bytes: None,
+        length: removed.map(|size| size.length),
+        memory_bytes: removed.and_then(|size| size.memory_bytes),
         publish_rate: None,
         history_from: None,
         retention_window_ms: settings.retention_window_ms,

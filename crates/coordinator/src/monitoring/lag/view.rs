@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use rsc_actors::runtime::time::millis;
-use rsc_protocol::lag::{GroupLag, LagHistory, LagList, ShardLag};
+use rsc_protocol::lag::{Backlog, GroupLag, LagHistory, LagList, ShardLag};
 use rsc_protocol::monitoring::FieldText;
 use rsc_protocol::problems::{ProblemKind, Severity};
 use rsc_protocol::streams::StreamSummary;
@@ -143,18 +143,28 @@ impl Sampler {
     }
 
     /// Adds a stream's size, publish rate and start of history, from the first of its groups with a current sample.
+    ///
+    /// `stream` comes with the size of its removed shards. Without a sample, its size is unknown.
     pub fn complete_stream(&self, stream: &mut StreamSummary) {
         let keys =
             stream.consumer_groups.iter().filter_map(|name| GroupKey::new(&stream.stream_prefix, name).ok());
         let mut summaries = keys.map(|key| (self.summary(&key), key));
-        if let Some((lag, key)) = summaries.find(|(lag, _)| lag.total.is_some() && !lag.stale) {
-            stream.history_from = self.groups.get(&key).and_then(|entry| {
-                entry.sample.as_ref()?.shards.iter().filter_map(|(_, shard)| shard.history_from()).max()
-            });
-            stream.length = lag.total.map(|total| total.length);
-            stream.memory_bytes = lag.total.and_then(|total| total.memory_bytes);
-            stream.publish_rate = lag.publish_rate;
-        }
+        let current = summaries.find(|(lag, _)| lag.total.is_some() && !lag.stale);
+        let sample = current.and_then(|(_, key)| self.groups.get(&key)?.sample.clone());
+        let Some((sample, shard_count)) = sample.zip(stream.shard_count) else {
+            stream.length = None;
+            stream.memory_bytes = None;
+            return;
+        };
+        let routed = sample.shards.iter().filter(|(index, _)| *index < shard_count);
+        let size = Backlog::sum(routed.filter_map(|(_, shard)| shard.backlog));
+        stream.length = stream.length.map(|removed| removed.saturating_add(size.length));
+        stream.memory_bytes = stream
+            .memory_bytes
+            .zip(size.memory_bytes)
+            .map(|(removed, routed)| removed.saturating_add(routed));
+        stream.history_from = sample.shards.iter().filter_map(|(_, shard)| shard.history_from()).max();
+        stream.publish_rate = sample.rates.publish();
     }
 
     /// Ranks a group by its sample: `ERROR` if it is degraded, and `WARNING` if it is behind or keys fail.
