@@ -74,7 +74,7 @@ async function startPair(
     waitFor(async () =>
       (await members()).some(({ memberId, state }) => memberId === "first" && state !== "ACTIVE"),
     );
-  return { orders, invoices, first, second, stopping, node, sidecar: sidecarsOf(node)[0]! };
+  return { orders, invoices, first, second, members, stopping, node, sidecar: sidecarsOf(node)[0]! };
 }
 
 for (const [signal, prefix] of [
@@ -149,6 +149,8 @@ for (const [name, setup, kill] of deaths) {
     await pair.second.printed("started a 2");
     context.diagnostic(`${Math.round(performance.now() - killedAt)} ms`);
     await waitFor(() => hasEnded(pair.sidecar));
+    const first = (await pair.members()).find(({ memberId }) => memberId === "first");
+    assert.equal(first?.termination, "PROCESS_ENDED");
   });
 }
 

@@ -43,7 +43,8 @@ export async function readGroup(coordinator: string, stream = "orders", group = 
   const response = await fetch(
     `${coordinator}/coord/v1/monitoring/streams/${stream}/groups/${group}/members`,
   );
-  return (await response.json()) as { members: { memberId: string; state: string; hasWill?: boolean }[] };
+  type Member = { memberId: string; state: string; hasWill?: boolean; termination?: string };
+  return (await response.json()) as { members: Member[] };
 }
 
 /** Returns the state of each blocked key. */

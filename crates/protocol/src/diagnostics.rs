@@ -418,7 +418,7 @@ open_enum! {
         Left,
         /// Its lease expired.
         LeaseExpired,
-        /// Its last will reported the end of its process.
+        /// Its last will, or its leave, reported the end of its process.
         ProcessEnded,
         /// It did not release shards within its rebalance timeout.
         RebalanceTimeout,

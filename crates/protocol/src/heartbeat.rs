@@ -76,6 +76,10 @@ pub struct HeartbeatRequest {
     /// Whether some coordinator holds the member's last will. No ownership rule reads it (extension).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub has_will: Option<bool>,
+    /// Whether the member leaves because the process that ran its handlers has ended. It changes only the
+    /// recorded cause (extension).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub process_ended: Option<bool>,
 }
 
 impl HeartbeatRequest {

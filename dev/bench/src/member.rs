@@ -33,6 +33,7 @@ impl Member {
             sequence: None,
             wait_ms: None,
             has_will: None,
+            process_ended: None,
             key_watermark_hash: None,
             watermark: None,
             rebalance_timeout_ms: None,

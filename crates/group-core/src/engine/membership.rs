@@ -50,7 +50,7 @@ pub(crate) fn check_sequence(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest)
         renew_lease(txn, &request.member_id);
         return Some(Outcome::Assignment);
     }
-    if request.member_epoch == HeartbeatEpoch::LEAVE && member.has_left() {
+    if request.member_epoch == HeartbeatEpoch::LEAVE && has_left(member, request) {
         return Some(Outcome::Assignment);
     }
     Some(Outcome::fenced("the membership has ended: rejoin with epoch 0"))
@@ -108,7 +108,7 @@ pub(crate) fn handle_unknown(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest)
 
 /// Handles a request from an expired or fenced member.
 pub(crate) fn handle_terminated(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) -> Outcome {
-    let left = txn.member(&request.member_id).is_some_and(Member::has_left);
+    let left = txn.member(&request.member_id).is_some_and(|member| has_left(member, request));
     match request.member_epoch {
         HeartbeatEpoch::JOIN => {
             if let Some(rejection) = check_member_limit(txn).or_else(|| reserve_join(txn, request)) {
@@ -131,7 +131,7 @@ fn termination_reason(cause: Option<Termination>) -> &'static str {
     match cause {
         Some(Termination::Left) => "the member has left",
         Some(Termination::LeaseExpired) => "the member's lease expired",
-        Some(Termination::ProcessEnded) => "the member's will reported that its process had ended",
+        Some(Termination::ProcessEnded) => "the member's process was reported to have ended",
         Some(Termination::RebalanceTimeout) => "the member was fenced for not releasing its shards in time",
         Some(Termination::NotSynchronised) => {
             "the member was fenced for not synchronising its metadata in time"
@@ -477,15 +477,28 @@ pub(crate) fn leave(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) -> Outco
         divergence::lift_own_holds(txn, id, &reported);
         correction::acknowledge(txn, id);
     }
-    finish_leave_if_released(txn, id);
+    finish_leave_if_released(txn, request);
     Outcome::Assignment
 }
 
-pub(crate) fn finish_leave_if_released(txn: &mut GroupTxn<'_>, id: &str) {
+/// Returns the cause to record if `request` completes a leave.
+///
+/// A library's child process outlives a killed application, and leaves in its place.
+fn cause_of_leave(request: &HeartbeatRequest) -> Termination {
+    if request.process_ended == Some(true) { Termination::ProcessEnded } else { Termination::Left }
+}
+
+/// Returns whether the membership has ended by a leave, which `request` may have completed or may repeat.
+pub(crate) fn has_left(member: &Member, request: &HeartbeatRequest) -> bool {
+    member.has_left() || member.termination == Some(cause_of_leave(request))
+}
+
+pub(crate) fn finish_leave_if_released(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) {
+    let id = &request.member_id;
     let done =
         txn.member(id).is_some_and(|member| member.state == MemberState::Leaving && member.owns_nothing());
     if done {
-        terminate(txn, id, MemberState::Expired, Termination::Left);
+        terminate(txn, id, MemberState::Expired, cause_of_leave(request));
     }
 }
 

@@ -144,7 +144,9 @@ fn build_replies(
             (Command::Heartbeat { request, .. }, Outcome::Assignment) => {
                 let id = request.member_id.as_str();
                 // A later heartbeat in the batch may have fenced the member.
-                let still_member = txn.member(id).is_some_and(|member| member.is_live() || member.has_left());
+                let still_member = txn
+                    .member(id)
+                    .is_some_and(|member| member.is_live() || membership::has_left(member, request));
                 let response = if responded.insert(id) && still_member {
                     response::with_assignment(txn, request)
                 } else {

@@ -71,7 +71,7 @@ pub(crate) fn check_and_accept(txn: &mut GroupTxn<'_>, request: &HeartbeatReques
     }
     filter_divergent_shards(txn, request, &mut report);
     accept(txn, request, report);
-    membership::finish_leave_if_released(txn, &request.member_id);
+    membership::finish_leave_if_released(txn, request);
     Outcome::Assignment
 }
 

@@ -133,6 +133,7 @@ impl LegacyClient {
             sequence: None,
             wait_ms: None,
             has_will: None,
+            process_ended: None,
             key_watermark_hash: None,
             watermark: None,
             rebalance_timeout_ms: None,

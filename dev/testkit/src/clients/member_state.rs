@@ -25,6 +25,7 @@ pub fn join_request(member_id: &str) -> HeartbeatRequest {
         sequence: None,
         wait_ms: None,
         has_will: None,
+        process_ended: None,
         key_watermark_hash: None,
         watermark: None,
         rebalance_timeout_ms: None,

@@ -422,6 +422,7 @@ impl<'a> HeartbeatLoop<'a> {
         *self.sequence = request.sequence.unwrap_or(*self.sequence);
         self.log_poll_limit(sent_at);
         self.incarnation.on_request(&mut request);
+        request.process_ended = member.has_application_ended().then_some(true);
         request.shard_progress = progress_rows(self.context, member.sessions());
         // Time out before the state machine does, so that the client fails over to another instance.
         let timeout = self.state.response_timeout().mul_f64(0.95)

@@ -1,6 +1,7 @@
 //! The state of the consumer's group member, shared by its tasks.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -39,6 +40,8 @@ pub(crate) struct Member {
     suspension: Mutex<Option<Suspension>>,
     termination: watch::Sender<Option<Termination>>,
     failed_task: OnceLock<&'static str>,
+    /// Whether the handlers ran in another process, which has ended.
+    has_application_ended: AtomicBool,
 }
 
 /// Fails the member if it is dropped before its task has returned.
@@ -88,6 +91,7 @@ impl Member {
             suspension: Mutex::new(suspension),
             termination: watch::Sender::new(None),
             failed_task: OnceLock::new(),
+            has_application_ended: AtomicBool::new(false),
         }
     }
 
@@ -112,8 +116,13 @@ impl Member {
     }
 
     pub(crate) fn begin_stop_after_crash(&self) {
+        self.has_application_ended.store(true, Ordering::Relaxed);
         self.driver.handle(Event::ApplicationCrashed);
         self.send(Command::Leave);
+    }
+
+    pub(super) fn has_application_ended(&self) -> bool {
+        self.has_application_ended.load(Ordering::Relaxed)
     }
 
     pub(super) fn is_stopping(&self) -> bool {

@@ -553,6 +553,7 @@ impl ConsumerState {
             sequence: Some(self.sequence),
             wait_ms: long_poll.then(|| u64::try_from(wait.as_millis()).unwrap_or_default()),
             has_will: None,
+            process_ended: None,
             watermark: Some(self.watermark().unwrap_or(0)),
             key_watermark_hash: (!is_lease_at_risk).then(|| known_hash.to_owned()),
             rebalance_timeout_ms: self

@@ -2,7 +2,7 @@
 
 use rsc_group_core::{Command, Termination};
 use rsc_protocol::admin::MemberState;
-use rsc_protocol::{HeartbeatRequest, Status};
+use rsc_protocol::{HeartbeatEpoch, HeartbeatRequest, Status};
 
 use crate::support::lost_writes::detect_loss;
 use crate::support::*;
@@ -86,6 +86,22 @@ fn is_false_once_its_incarnation_rejoins() {
     assert!(false_wills(&fixture).is_empty(), "that heartbeat can predate the end");
     assert_eq!(p.heartbeat(&mut fixture).status, Status::Ok);
     assert_eq!(false_wills(&fixture), ["p"]);
+}
+
+#[test]
+fn leave_for_an_ended_process_records_that_cause_and_can_be_repeated() {
+    let (mut fixture, p, _) = settled();
+    let leave = fixture
+        .request("p")
+        .epoch(HeartbeatEpoch::LEAVE)
+        .version(p.version)
+        .revoked(&p.owned)
+        .instance("p-1", 9_000);
+    let leave = HeartbeatRequest { process_ended: Some(true), ..leave };
+    for sequence in [9_000, 9_000, 9_001] {
+        assert_eq!(fixture.send(leave.clone().instance("p-1", sequence)).status, Status::Ok, "{sequence}");
+        assert_eq!(fixture.group().members["p"].termination, Some(Termination::ProcessEnded));
+    }
 }
 
 #[test]

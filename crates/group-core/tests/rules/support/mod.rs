@@ -258,6 +258,7 @@ impl Fixture {
             sequence: None,
             wait_ms: None,
             has_will: None,
+            process_ended: None,
             key_watermark_hash: None,
             watermark: None,
             rebalance_timeout_ms: None,
