@@ -1,6 +1,6 @@
 // The audit log page.
 
-import { h, badge, button, errorLine, placeholder, table } from "./dom.js";
+import { h, badge, button, errorLine, placeholder, showStart, table } from "./dom.js";
 import { get } from "./api.js";
 import { count, isKnown, plural } from "./format.js";
 import { Poller } from "./live.js";
@@ -72,6 +72,7 @@ export class AuditPage {
   /** @param {string[]} pages */
   #turnTo(pages) {
     this.#pages = pages;
+    showStart(this.element);
     this.poller.requestRefresh();
   }
 
@@ -105,6 +106,7 @@ export class AuditPage {
         "div",
         { class: "pager" },
         button("Newest", () => this.#turnTo([]), { disabled: !pages.length }),
+        button("Newer", () => this.#turnTo(pages.slice(0, -1)), { disabled: !pages.length }),
         button("Older", () => next && this.#turnTo([...pages, next]), { disabled: !next }),
         h("span", {}, `page ${count(pages.length + 1)}`),
       ),

@@ -173,16 +173,31 @@ export function table(caption, columns, rows, properties) {
 }
 
 /**
- * Creates the buttons that turn pages. A missing function disables its button.
+ * Scrolls up to the start of a list whose page has been turned. It never scrolls down.
+ * @param {Element} list
+ */
+export function showStart(list) {
+  const headerHeight = document.querySelector(".top")?.getBoundingClientRect().bottom ?? 0;
+  scrollBy(0, Math.min(0, list.getBoundingClientRect().top - headerHeight));
+}
+
+/**
+ * Creates the buttons that turn the pages of the list in their parent. A missing function disables its button.
  * @param {{previous: Maybe<() => void>, next: Maybe<() => void>, text?: string}} pages
  */
 export function pager({ previous, next, text }) {
   if (!previous && !next) return null;
+  /** @param {Maybe<() => void>} turn */
+  const onClick = (turn) => (/** @type {Event} */ event) => {
+    const list = event.target instanceof Element && event.target.closest(".pager")?.parentElement;
+    turn?.();
+    if (list) showStart(list);
+  };
   return h(
     "div",
     { class: "pager" },
-    button("Previous", () => previous?.(), { disabled: !previous }),
-    button("Next", () => next?.(), { disabled: !next }),
+    button("Previous", onClick(previous), { disabled: !previous }),
+    button("Next", onClick(next), { disabled: !next }),
     h("span", {}, text),
   );
 }

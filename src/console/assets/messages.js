@@ -3,7 +3,17 @@
 // A `KeySearch` or a `ShardSearch` reads and renders the messages. This module runs it, shows its
 // progress and stops it.
 
-import { h, button, errorLine, messageOf, placeholder, replace, setAttribute, setText } from "./dom.js";
+import {
+  h,
+  button,
+  errorLine,
+  messageOf,
+  placeholder,
+  replace,
+  setAttribute,
+  setText,
+  showStart,
+} from "./dom.js";
 import { ApiError } from "./api.js";
 import { FilterInput } from "./filter-input.js";
 import { KeySearch } from "./key-search.js";
@@ -118,7 +128,8 @@ export class Messages {
   #note = h("span");
   #stopButton = button("Stop", () => this.#stop(), { class: "small" });
   #newButton = button("Show new messages", () => this.#start(), { class: "small main" });
-  #moreButton = button("", () => this.#run(), { hidden: true });
+  #previousButton = button("Previous page", () => this.#turnBack(), { hidden: true });
+  #moreButton = button("", () => this.#readMore(), { hidden: true });
   #status = h(
     "div",
     { class: "search-status", hidden: true },
@@ -153,7 +164,7 @@ export class Messages {
     this.group = group;
     this.mayRead = canReadMessages(session);
     this.form = hasForm && this.mayRead ? new SearchForm(group) : null;
-    const more = h("div", { class: "pager" }, this.#moreButton);
+    const more = h("div", { class: "pager" }, this.#previousButton, this.#moreButton);
     const notices = [this.#status, this.#throttle.notice, this.#errorBox];
     this.element = h("div", {}, this.form?.element, notices, this.#result, more);
   }
@@ -197,6 +208,18 @@ export class Messages {
     this.#abort.abort();
     this.#state = "interrupted";
     this.#show();
+  }
+
+  #turnBack() {
+    if (this.#search instanceof ShardSearch) this.#search.turnBack();
+    this.#readMore();
+  }
+
+  async #readMore() {
+    const search = this.#search;
+    await this.#run();
+    // The older messages of a key are appended, so the user goes on reading where they are.
+    if (search === this.#search && search instanceof ShardSearch) showStart(this.element);
   }
 
   /** Reads the next page, or follows the search until it is stopped. */
@@ -263,11 +286,13 @@ export class Messages {
     );
     this.#stopButton.hidden = !isRunning;
     this.#newButton.hidden = isRunning || !this.#isOutdated;
+    const hasPrevious = search instanceof ShardSearch && search.hasPrevious;
+    this.#previousButton.hidden = this.#state !== "finished" || !hasPrevious;
     this.#moreButton.hidden = isRunning || !(search.hasMore || isInterrupted);
     setText(this.#moreButton, isInterrupted ? "Continue" : search.moreText);
     const activity = isFollowing ? `Following the newest ${FOLLOW_LIMIT}. ` : isRunning && "Searching… ";
     update(this.#note, activity, isInterrupted && "Stopped. ", search.describe(), search.range.describe());
-    const buttons = [this.#stopButton, this.#moreButton, this.#newButton];
+    const buttons = [this.#stopButton, this.#moreButton, this.#previousButton, this.#newButton];
     if (buttons.some((element) => element === focused && element.hidden))
       buttons.find((element) => !element.hidden)?.focus({ preventScroll: true });
     // Rendering large payloads is slow.

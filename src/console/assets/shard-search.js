@@ -17,6 +17,11 @@ export class ShardSearch {
    */
   #unread = new Map();
   /**
+   * For each page up to the one shown, what was unread before it.
+   * @type {Map<number, Bounds>[]}
+   */
+  #pageStarts = [];
+  /**
    * The latest response, if a single shard is searched.
    * @type {Api.MessagesResponse | null}
    */
@@ -70,9 +75,20 @@ export class ShardSearch {
     this.progress = null;
     this.hasMore = found.length > limit;
     this.shown = found.slice(0, limit);
+    this.#pageStarts.push(new Map(this.#unread));
     for (const { shardIndex, id } of this.shown) {
       this.#unread.set(shardIndex, { ...this.#unreadOf(shardIndex), [this.#startBound]: `(${id}` });
     }
+  }
+
+  get hasPrevious() {
+    return this.#pageStarts.length > 1;
+  }
+
+  /** Makes `readMore` read the page before the one shown. */
+  turnBack() {
+    const [previous = new Map()] = this.#pageStarts.splice(-2);
+    this.#unread = previous;
   }
 
   /**
