@@ -8,7 +8,7 @@ import { GroupPage } from "./group.js";
 import { escapeInvisible } from "./invisible.js";
 import { showsOldView } from "./live.js";
 import { LoginPage, readSession, renderUser, revokeToken } from "./login.js";
-import { clearOutcome } from "./outcome.js";
+import { dropOutcomes } from "./outcome.js";
 import { OverviewPage } from "./overview.js";
 import { StreamsPage } from "./streams.js";
 import { tick } from "./times.js";
@@ -86,7 +86,7 @@ function enter(next, pageName) {
 function logIn(reason) {
   session = null;
   setToken(null);
-  clearOutcome();
+  dropOutcomes();
   replace(byId("user"));
   setText(byId("live"), "");
   replace(byId("banner"));

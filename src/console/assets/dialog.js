@@ -2,7 +2,7 @@
 
 import { h, button, byId, errorLine, replace } from "./dom.js";
 import { ApiError } from "./api.js";
-import { clearOutcome, showOutcome } from "./outcome.js";
+import { clearOutcome, outcomeReporter } from "./outcome.js";
 
 /**
  * Renders an error, with what support needs to find the request.
@@ -21,6 +21,7 @@ export function describeError(error) {
 export class Dialog {
   #isBusy = false;
   #isSaving = false;
+  #showOutcome = outcomeReporter();
 
   /**
    * Opens the dialog. Enter and the last button run `main`, and nothing else.
@@ -120,6 +121,6 @@ export class Dialog {
   /** @param {Content} content */
   #report(content) {
     const title = [...this.heading.childNodes].map((node) => node.cloneNode(true));
-    showOutcome(title, content);
+    this.#showOutcome(title, content);
   }
 }

@@ -2,11 +2,32 @@
 
 import { h, button, byId, replace } from "./dom.js";
 
+/** The number of logouts so far. */
+let logouts = 0;
+
+/**
+ * Returns the function that shows the outcome of a change that begins now. A reply can arrive after a logout,
+ * and is then not for the eyes of whoever has the screen.
+ * @returns {typeof showOutcome}
+ */
+export function outcomeReporter() {
+  const logoutsAtStart = logouts;
+  return (title, content) => {
+    if (logouts === logoutsAtStart) showOutcome(title, content);
+  };
+}
+
+/** Removes the outcome at a logout, and drops those that are still to come. */
+export function dropOutcomes() {
+  logouts += 1;
+  clearOutcome();
+}
+
 /**
  * @param {Content} title The change, as its dialog named it.
  * @param {Content} content
  */
-export function showOutcome(title, content) {
+function showOutcome(title, content) {
   replace(
     byId("outcome"),
     h(

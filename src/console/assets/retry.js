@@ -6,7 +6,7 @@ import { confirmPlan, requester } from "./changes.js";
 import { describeError } from "./dialog.js";
 import { textField } from "./fields.js";
 import { count, plural } from "./format.js";
-import { showOutcome, warnings } from "./outcome.js";
+import { outcomeReporter, warnings } from "./outcome.js";
 import { errorCounts } from "./payloads.js";
 
 /** @param {Api.RetryResponse} response */
@@ -30,6 +30,7 @@ function describeRetry({ dryRun, messages, running, remaining }) {
  */
 export async function retryMessage({ group, session, onDone }, selection) {
   const title = ["Retry in ", isolated(group.name)];
+  const showOutcome = outcomeReporter();
   try {
     /** @type {Api.RetryResponse} */
     const result = await post(adminPath(group, "retry"), {
