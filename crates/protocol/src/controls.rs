@@ -308,12 +308,28 @@ pub struct ControlsResponse {
     /// Whether the controls already were as requested, so that the request changes nothing.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_unchanged: bool,
+    /// In the response to a `GET`, the timing that the coordinator accepts.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub limits: Option<TimingLimits>,
     /// For a seek: its effect at the time of the request.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub impact: Option<SeekImpact>,
     /// In a dry run, the request fields that limit the real request to this plan.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub confirm_with: Option<Box<Confirmation>>,
+}
+
+/// A coordinator's limits on a group's own timing, in milliseconds.
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct TimingLimits {
+    /// The shortest lease, and so the shortest rebalance timeout.
+    pub min_lease_ms: u64,
+    /// The longest lease.
+    pub max_lease_ms: u64,
+    /// The longest rebalance timeout.
+    pub max_rebalance_timeout_ms: u64,
 }
 
 /// The number of messages that a seek affects.

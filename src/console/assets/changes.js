@@ -10,6 +10,7 @@ import { warnings } from "./outcome.js";
 const REQUESTER_KEY = "rsc-requested-by";
 /** The coordinator refuses a confirmation with these codes if its plan no longer holds. */
 const OUTDATED = ["PLAN_OUTDATED", "GROUP_NOT_WAITING", "ACTIVE_MIGRATION_EXISTS"];
+const NEEDS_REASON = "This change loses messages. Enter a reason to confirm it.";
 const NOT_LIMITED = "The coordinator that answered does not limit the change to this plan.";
 
 /**
@@ -29,7 +30,7 @@ function auditFields(session) {
     sessionStorage.setItem(REQUESTER_KEY, requestedBy);
     return { requestedBy, reason: reason.input.value.trim() || null };
   };
-  return { elements: [name.element, reason.element], body };
+  return { elements: [name.element, reason.element], body, reason: reason.input };
 }
 
 /**
@@ -101,7 +102,8 @@ export function confirmChange(context, change) {
  * @property {(body: object) => Promise<Plan>} plan Like `send`. `body` asks for a dry run.
  * @property {(plan: Plan) => Content} show
  * @property {(plan: Plan) => boolean} [canConfirm] False for a plan that is empty or would be rejected.
- * @property {(plan: Plan) => boolean} [destroys] Whether messages are lost, which makes the button red.
+ * @property {(plan: Plan) => boolean} [destroys] Whether messages are lost, which makes the button red, and needs a
+ *   reason.
  * @property {boolean} [isExact] Whether the request names all that it changes, so that it needs no limit.
  */
 
@@ -118,12 +120,22 @@ export function confirmPlan(context, change) {
   const planBox = h("div", { class: "plan", "aria-live": "polite" });
   // It appears beside the other buttons, and takes the place of none.
   const confirmSlot = h("span");
+  const reasonNote = h("p", { class: "warning", hidden: true }, NEEDS_REASON);
   let edits = 0;
+
+  /** Keeps a red button disabled while there is no reason. */
+  function checkReason() {
+    const redButton = confirmSlot.querySelector("button.danger");
+    const lacksReason = redButton !== null && !audit.reason.value.trim();
+    redButton?.toggleAttribute("disabled", lacksReason);
+    reasonNote.hidden = !lacksReason;
+  }
 
   function forgetPlan() {
     edits += 1;
     replace(planBox);
     replace(confirmSlot);
+    checkReason();
   }
 
   async function showPlan() {
@@ -139,6 +151,7 @@ export function confirmPlan(context, change) {
         if (!(event instanceof MouseEvent && event.detail > 1)) dialog.run(() => confirm(plan));
       };
       replace(confirmSlot, button(action, onClick, { class: destroys(plan) ? "danger" : "main" }));
+      checkReason();
     }
     dialog.buttons.scrollIntoView({ block: "nearest" });
   }
@@ -160,12 +173,19 @@ export function confirmPlan(context, change) {
     }
   }
 
-  const content = [h("p", {}, text), fields.map((field) => field.element), audit.elements, planBox];
+  const content = [
+    h("p", {}, text),
+    fields.map((field) => field.element),
+    audit.elements,
+    planBox,
+    reasonNote,
+  ];
   /** @type {Dialog} */
   const dialog = new Dialog(title, content, { text: "Show plan", run: showPlan });
   dialog.mainButton.classList.remove("main");
   dialog.buttons.prepend(confirmSlot);
   for (const { input } of fields) input.addEventListener("input", forgetPlan);
+  audit.reason.addEventListener("input", checkReason);
 }
 
 /**

@@ -9,6 +9,7 @@ import { time } from "./times.js";
 
 /** The highest value of `streams.max-shard-count`. */
 const MAX_RANGE_LENGTH = 100_000;
+const PAUSE_LIMITS = { min: 1, max: 365 * 24 * 3_600_000 };
 const SHARD_RANGE = "\\d{1,9}( *(-|–) *\\d{1,9})?";
 
 /**
@@ -67,7 +68,14 @@ export function settings(context, shown) {
     /** @type {Api.ControlsResponse} */
     const { confirmWith } = await post(endpoint, { ...body, reset: true, dryRun: true });
     /** @type {Api.ControlsResponse} */
-    const { controls } = await get(endpoint);
+    const { controls, limits } = await get(endpoint);
+    const longest = {
+      memberLeaseTtlMs: limits?.maxLeaseMs,
+      rebalanceTimeoutMs: limits?.maxRebalanceTimeoutMs,
+    };
+    for (const { name } of SETTINGS) {
+      if (name in changes) fields[name].value({ min: limits?.minLeaseMs, max: longest[name] });
+    }
     const { memberLeaseTtlMs, rebalanceTimeoutMs } = controls;
     const before = known;
     known = { memberLeaseTtlMs, rebalanceTimeoutMs };
@@ -100,7 +108,13 @@ export function settings(context, shown) {
 /** @param {GroupContext} context */
 export function pause(context) {
   const shards = shardsField();
-  const length = durationField("Duration in minutes", null, 60_000, "Leave empty to pause until resumed.");
+  const length = durationField(
+    "Duration in minutes",
+    null,
+    60_000,
+    "Leave empty to pause until resumed.",
+    PAUSE_LIMITS,
+  );
   confirmChange(context, {
     title: ["Pause ", isolated(context.group.name)],
     text: "Consumers finish the messages in flight and stay connected. Producers are not affected.",

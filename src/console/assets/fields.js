@@ -1,6 +1,7 @@
 // The fields of forms.
 
 import { h } from "./dom.js";
+import { duration } from "./format.js";
 
 /** @type {Record<string, number>} */
 const UNIT_MS = { ms: 1, s: 1_000, m: 60_000, min: 60_000, h: 3_600_000, d: 86_400_000 };
@@ -25,6 +26,20 @@ function parseDuration(label, text) {
     throw new Error(`${label}: expected a number, or a duration such as 5m.`);
   const parts = [...text.matchAll(DURATION_PART)];
   return Math.round(parts.reduce((sum, [, size, unit = ""]) => sum + Number(size) * (UNIT_MS[unit] ?? 0), 0));
+}
+
+/** @typedef {{min?: number, max?: number}} Limits In milliseconds. */
+
+/**
+ * Throws an error in the words of the form if a duration is outside its limits.
+ * @param {string} label
+ * @param {number} ms
+ * @param {Limits} limits
+ */
+function checkDuration(label, ms, { min = 0, max = Infinity }) {
+  const text = (/** @type {number} */ limit) => (limit % 1_000 ? `${limit} ms` : duration(limit));
+  if (ms < min) throw new Error(`${label}: enter at least ${text(min)}.`);
+  if (ms > max) throw new Error(`${label}: enter at most ${text(max)}.`);
 }
 
 /**
@@ -67,21 +82,29 @@ export function countField(label, properties, hint) {
 }
 
 /**
- * Creates a field for a duration such as `5m`, or a number of `unitMs`. `value` returns milliseconds.
+ * Creates a field for a duration such as `5m`, or a number of `unitMs`. `value` returns milliseconds, and
+ * throws if they are outside `limits`.
  * @param {string} label
  * @param {Maybe<number>} ms
  * @param {number} unitMs
  * @param {string} hint
+ * @param {Limits} [limits]
  */
-export function durationField(label, ms, unitMs, hint) {
+export function durationField(label, ms, unitMs, hint, limits = {}) {
   const shown = ms === null || ms === undefined ? "" : String(ms / unitMs);
   const { input, element } = textField(label, shown, {}, `Or a duration such as 5m. ${hint}`);
-  const value = () => {
+  const parse = () => {
     const text = input.value.trim();
     if (!text) return null;
     return /^\d*\.?\d+$/.test(text) ? Math.round(Number(text) * unitMs) : parseDuration(label, text);
   };
-  return { input, element, value, isChanged: () => value() !== (ms ?? null) };
+  /** @param {Limits} [current] Limits that were not known when the field was created. */
+  const value = (current = limits) => {
+    const entered = parse();
+    if (entered !== null) checkDuration(label, entered, current);
+    return entered;
+  };
+  return { input, element, value, isChanged: () => parse() !== (ms ?? null) };
 }
 
 /**

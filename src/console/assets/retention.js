@@ -8,6 +8,8 @@ import { checkField, durationField } from "./fields.js";
 import { duration, isKnown, plural, shards } from "./format.js";
 
 const HOUR_MS = 3_600_000;
+/** The API takes up to 100 years. */
+const MAX_WINDOW_MS = 100 * 365.25 * 24 * HOUR_MS;
 /** @type {Record<string, string>} */
 const CAUSES = {
   PENDING: "has not acknowledged",
@@ -57,6 +59,7 @@ export function setRetention(context, { streamPrefix, retentionWindowMs, retenti
     retentionWindowMs,
     HOUR_MS,
     "Leave empty to turn retention off.",
+    { max: MAX_WINDOW_MS },
   );
   const useDefault = checkField(
     "Use the default: up to 24 hours, and less while Redis is above 70% of maxmemory",

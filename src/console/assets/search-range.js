@@ -1,6 +1,7 @@
 // The range of a search. The coordinator resolves ages by the clock of Redis.
 
-import { time } from "./times.js";
+import { compareIds } from "./model.js";
+import { millis, time } from "./times.js";
 
 /** @typedef {{from?: string, to?: string}} Bounds As in `XRANGE`, a `(` before an ID excludes it. */
 /** @typedef {{signal: AbortSignal, onProgress: () => void}} ReadOptions */
@@ -17,13 +18,19 @@ export class SearchRange {
   }
 
   /**
-   * Takes the times from the first response, so that an age means the same in later requests.
+   * Takes the times from the first response, so that an age means the same in later requests. Throws if the
+   * range ends before it starts.
    * @param {{fromTime?: Maybe<string>, toTime?: Maybe<string>}} response
    */
   resolve({ fromTime, toTime }) {
     if (this.#times) return;
-    this.#times = { fromTime, toTime };
     const { from = "", to = "" } = this.bounds;
+    const isReversed =
+      ENTRY_ID.test(from) && ENTRY_ID.test(to)
+        ? compareIds(from.replace("(", ""), to.replace("(", "")) > 0
+        : (millis(fromTime) ?? -Infinity) > (millis(toTime) ?? Infinity);
+    if (isReversed) throw new Error("Since is after Until, so no message can match. Swap the two.");
+    this.#times = { fromTime, toTime };
     this.bounds = {
       from: ENTRY_ID.test(from) ? from : (fromTime ?? from),
       to: ENTRY_ID.test(to) ? to : (toTime ?? to),

@@ -31,7 +31,7 @@ async fn dry_run_changes_nothing_and_agrees_with_the_real_command() {
     for (arguments, code, expected) in [
         (vec!["create", "new", "x", "--shards", "3"], 0, "would be created with 3 shards"),
         (vec!["create", "pay"], 5, "PROVISIONING_FAILED"),
-        (vec!["create", "new", "--lease", "1ms"], 2, "memberLeaseTtlMs must be at least"),
+        (vec!["create", "new", "--lease", "1ms"], 2, "the lease must be at least"),
         (vec!["scale", "orders", "8", "--reason", "r"], 5, "PROVISIONING_FAILED"),
         (vec!["create", "moving"], 4, "STREAM_PREFIX_ALREADY_EXISTS"),
         (vec!["create", "orders", "c"], 0, "with 4 shards"),

@@ -78,7 +78,7 @@ async fn settings_are_validated_and_audited() {
         (
             "create orders g --lease 1s",
             2,
-            "must be at least 2000, but is 1000; the limit is coordination.min-",
+            "the lease must be at least 2s, but is 1s; the limit is coordination.min-",
         ),
         ("create orders g --rebalance-timeout 5s", 2, "shorter than the lease of 15000 ms"),
         ("create orders g", 0, "created"),
@@ -97,7 +97,7 @@ async fn settings_are_validated_and_audited() {
         ("settings orders g --reset", 0, "lease 15s (default), rebalance timeout 1m (default)"),
         ("events orders g", 0, "the lease is now 3000 ms"),
         ("audit", 0, "change_settings"),
-        ("pause orders g --for 0s", 2, "durationMs must be at least 1, but is 0"),
+        ("pause orders g --for 0s", 2, "the duration of a pause must be at least 1ms, but is 0"),
         ("resume orders g --shard 1", 0, "nothing was changed: no shard is paused"),
         ("pause orders g", 0, "all shards are paused until resumed"),
         ("pause orders g --shard 1 --for 1h", 0, "only when the last of its pauses has ended"),

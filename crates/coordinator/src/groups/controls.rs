@@ -2,6 +2,7 @@
 //! controls").
 
 use std::ops::RangeInclusive;
+use std::time::Duration;
 
 use rsc_actors::CoordinatorSettings;
 use rsc_actors::error::{CoordinatorError, Result};
@@ -9,10 +10,10 @@ use rsc_actors::storage::catalog::Presence;
 use rsc_group_core::{Command, CommandError, ControlChange, ControlError, ShardSet, check_plan};
 use rsc_protocol::controls::{
     CancelSeekRequest, Controls, ControlsResponse, Pause, PauseRequest, ResumeRequest, SeekImpact,
-    SeekRequest, SettingsRequest,
+    SeekRequest, SettingsRequest, TimingLimits,
 };
 use rsc_protocol::plan::{Confirmation, PlanLimit};
-use rsc_protocol::{GroupKey, Timestamp};
+use rsc_protocol::{GroupKey, Timestamp, duration};
 
 use super::{GroupAdmin, seek_plan};
 use crate::admin::validate::{check_request, require_reason};
@@ -155,7 +156,7 @@ fn to_change(
             ControlChange::Timing { lease_ms, rebalance_timeout_ms, reset }
         }
         ControlRequest::Pause(PauseRequest { shards, duration_ms, requested_by, reason, .. }) => {
-            check_range("durationMs", duration_ms, 1..=MAX_PAUSE_MS)?;
+            check_range("the duration of a pause", duration_ms, 1..=MAX_PAUSE_MS)?;
             let until = duration_ms.map(|ms| now.plus(ms.cast_signed()));
             let shards = selection(shards)?;
             let resumed = ShardSet::new();
@@ -182,28 +183,40 @@ fn selection(shards: Option<Vec<u32>>) -> Result<Option<ShardSet>> {
     Ok(shards.map(ShardSet::from_iter))
 }
 
+/// Returns the limits on a group's own timing.
+pub(super) fn limits(settings: &CoordinatorSettings) -> TimingLimits {
+    TimingLimits {
+        min_lease_ms: *settings.group_lease_ms.start(),
+        max_lease_ms: *settings.group_lease_ms.end(),
+        max_rebalance_timeout_ms: settings.timing.max_rebalance_timeout_ms,
+    }
+}
+
 /// Checks a group's own timing against the coordinator's limits.
 pub(super) fn check_limits(
     settings: &CoordinatorSettings,
     lease_ms: Option<u64>,
     rebalance_timeout_ms: Option<u64>,
 ) -> Result<()> {
-    let leases = settings.group_lease_ms.clone();
-    let timeouts = *leases.start()..=settings.timing.max_rebalance_timeout_ms;
-    let check = |field, value: Option<u64>, range: RangeInclusive<u64>, max_key| {
+    let TimingLimits { min_lease_ms, max_lease_ms, max_rebalance_timeout_ms } = limits(settings);
+    let leases = min_lease_ms..=max_lease_ms;
+    let timeouts = min_lease_ms..=max_rebalance_timeout_ms;
+    let check = |setting, value: Option<u64>, range: RangeInclusive<u64>, max_key| {
         let key = if value < Some(*range.start()) { "min-group-lease-ttl" } else { max_key };
-        check_range(field, value, range)
+        check_range(setting, value, range)
             .map_err(|error| error.with_hint(format!("the limit is coordination.{key} in the configuration")))
     };
-    check("memberLeaseTtlMs", lease_ms, leases, "max-group-lease-ttl")?;
-    check("rebalanceTimeoutMs", rebalance_timeout_ms, timeouts, "max-group-rebalance-timeout")
+    check("the lease", lease_ms, leases, "max-group-lease-ttl")?;
+    check("the rebalance timeout", rebalance_timeout_ms, timeouts, "max-group-rebalance-timeout")
 }
 
-fn check_range(field: &str, value: Option<u64>, range: RangeInclusive<u64>) -> Result<()> {
+/// Checks a duration in milliseconds. The error suits a form and a command as well as the API.
+fn check_range(setting: &str, value: Option<u64>, range: RangeInclusive<u64>) -> Result<()> {
     let Some(value) = value.filter(|value| !range.contains(value)) else { return Ok(()) };
     let (min, max) = range.into_inner();
     let (bound, limit) = if value < min { ("least", min) } else { ("most", max) };
-    Err(CoordinatorError::invalid(format!("{field} must be at {bound} {limit}, but is {value}")))
+    let [limit, value] = [limit, value].map(|ms| duration::format(Duration::from_millis(ms)));
+    Err(CoordinatorError::invalid(format!("{setting} must be at {bound} {limit}, but is {value}")))
 }
 
 pub(crate) fn response(settings: &CoordinatorSettings, controls: Controls) -> ControlsResponse {
@@ -215,6 +228,7 @@ pub(crate) fn response(settings: &CoordinatorSettings, controls: Controls) -> Co
         heartbeat_interval_ms: timing.heartbeat_interval_ms,
         controls,
         is_unchanged: false,
+        limits: None,
         impact: None,
         confirm_with: None,
     }

@@ -222,7 +222,9 @@ impl GroupAdmin {
     /// # Errors
     /// Same as [`Queries::metadata`](crate::Queries::metadata).
     pub async fn controls(&self, group: &GroupKey) -> Result<ControlsResponse> {
-        Ok(controls::response(&self.storage.settings, load_group(&self.catalog, group).await?.controls))
+        let settings = &self.storage.settings;
+        let response = controls::response(settings, load_group(&self.catalog, group).await?.controls);
+        Ok(ControlsResponse { limits: Some(controls::limits(settings)), ..response })
     }
 
     /// Changes a group's timing, pauses or seek (protocol: "Group controls"). Returns the former
