@@ -130,6 +130,15 @@ mod long {
     }
 
     #[tokio::test]
+    async fn counts_outcomes_and_forms_are_truthful() {
+        let mut browser = Browser::start();
+        let redis = RedisServer::start();
+        let daemon = Daemon::redis(&redis).lease(600_000, 600_000).start();
+        browser.run("truthful", &daemon.url(), async |command| execute_json(&redis, command)).await;
+        browser.stop().await;
+    }
+
+    #[tokio::test]
     async fn shows_failures() {
         let mut browser = Browser::start();
         reports_outages_and_reconnects(&mut browser).await;
