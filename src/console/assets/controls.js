@@ -9,6 +9,7 @@ import { time } from "./times.js";
 
 /** The highest value of `streams.max-shard-count`. */
 const MAX_RANGE_LENGTH = 100_000;
+const PAUSE_LIMITS = { min: 1, max: 365 * 24 * 3_600_000 };
 const SHARD_RANGE = "\\d{1,9}( *(-|–) *\\d{1,9})?";
 
 /**
@@ -67,7 +68,14 @@ export function settings(context, shown) {
     /** @type {Api.ControlsResponse} */
     const { confirmWith } = await post(endpoint, { ...body, reset: true, dryRun: true });
     /** @type {Api.ControlsResponse} */
-    const { controls } = await get(endpoint);
+    const { controls, limits } = await get(endpoint);
+    const longest = {
+      memberLeaseTtlMs: limits?.maxLeaseMs,
+      rebalanceTimeoutMs: limits?.maxRebalanceTimeoutMs,
+    };
+    for (const { name } of SETTINGS) {
+      if (name in changes) fields[name].value({ min: limits?.minLeaseMs, max: longest[name] });
+    }
     const { memberLeaseTtlMs, rebalanceTimeoutMs } = controls;
     const before = known;
     known = { memberLeaseTtlMs, rebalanceTimeoutMs };
@@ -92,7 +100,7 @@ export function settings(context, shown) {
     action: "Configure",
     send,
     report: (result) =>
-      `The lease is ${duration(result.memberLeaseTtlMs)}, and the rebalance timeout ${duration(result.rebalanceTimeoutMs)}.`,
+      `${result.isUnchanged ? "Nothing was changed. " : ""}The lease is ${duration(result.memberLeaseTtlMs)}, and the rebalance timeout ${duration(result.rebalanceTimeoutMs)}.`,
   });
 }
 
@@ -184,7 +192,13 @@ function describeCancelPlan({ controls: { seek } }) {
 /** @param {GroupContext} context */
 export function pause(context) {
   const shards = shardsField();
-  const length = durationField("Duration in minutes", null, 60_000, "Leave empty to pause until resumed.");
+  const length = durationField(
+    "Duration in minutes",
+    null,
+    60_000,
+    "Leave empty to pause until resumed.",
+    PAUSE_LIMITS,
+  );
   /**
    * @param {object} body
    * @returns {Promise<Api.ControlsResponse>}
@@ -199,10 +213,7 @@ export function pause(context) {
     plan: (body) => withControlsBefore(context, send(body)),
     send,
     show: describePausePlan,
-    report: ({ controls }) => {
-      const until = controls.pauses?.at(-1)?.until;
-      return until ? ["Paused until ", time(until), "."] : "Paused until it is resumed.";
-    },
+    report: describeNewPause,
   });
 }
 
@@ -223,8 +234,7 @@ export function resume(context) {
     send,
     show: describeResumePlan,
     canConfirm: (plan) => affectedPauses(plan).length > 0,
-    report: ({ controls }) =>
-      controls.pauses?.length ? "Resumed. Other shards are still paused." : "Resumed.",
+    report: describeResumption,
   });
 }
 
@@ -243,8 +253,50 @@ export function cancelSeek(context) {
     send,
     show: describeCancelPlan,
     canConfirm: ({ controls }) => Boolean(controls.seek?.cancelled),
-    report: () => "The seek was stopped.",
+    report: describeStoppedSeek,
   });
+}
+
+/**
+ * Says when the shards of the newest pause continue. A shard waits for the last of its pauses.
+ * @param {Api.ControlsResponse} response
+ * @returns {Content}
+ */
+function describeNewPause({ controls: { pauses = [] } }) {
+  const newest = pauses.at(-1);
+  const end = newest?.until;
+  if (!end) return "Paused until it is resumed.";
+  const longer = pauses.flatMap((other) => {
+    if (other.until && Date.parse(other.until) <= Date.parse(end)) return [];
+    const shared = (newest.shards ?? other.shards ?? []).filter(({ shardIndex }) =>
+      covers(other, shardIndex),
+    );
+    if (!shared.length) return [];
+    const until = other.until ? time(other.until) : "it is resumed";
+    return [`Another pause keeps ${describeShards(shared)} paused until `, until, ". "];
+  });
+  return longer.length ? [longer, "This one ends at ", time(end), "."] : ["Paused until ", time(end), "."];
+}
+
+/**
+ * @param {Api.Pause} pause
+ * @param {number} index
+ */
+function covers({ shards, resumed = [] }, index) {
+  const isShard = (/** @type {Api.ShardRef} */ { shardIndex }) => shardIndex === index;
+  return (shards?.some(isShard) ?? true) && !resumed.some(isShard);
+}
+
+/** @param {Api.ControlsResponse} response */
+function describeResumption({ isUnchanged, controls }) {
+  const outcome = isUnchanged ? "Nothing was changed: none of these shards was paused." : "Resumed.";
+  return controls.pauses?.length ? `${outcome} Other shards are still paused.` : outcome;
+}
+
+/** @param {Api.ControlsResponse} response */
+function describeStoppedSeek({ isUnchanged, controls }) {
+  if (controls.seek && !controls.seek.cancelled) return "Nothing was changed: all cursors had already moved.";
+  return isUnchanged ? "Nothing was changed: the seek had already been stopped." : "The seek was stopped.";
 }
 
 /**

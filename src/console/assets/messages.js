@@ -3,11 +3,21 @@
 // A `KeySearch` or a `ShardSearch` reads and renders the messages. This module runs it, shows its
 // progress and stops it.
 
-import { h, button, errorLine, messageOf, placeholder, replace, setAttribute, setText } from "./dom.js";
+import {
+  h,
+  button,
+  errorLine,
+  messageOf,
+  placeholder,
+  replace,
+  setAttribute,
+  setText,
+  showStart,
+} from "./dom.js";
 import { ApiError } from "./api.js";
 import { FilterInput } from "./filter-input.js";
 import { KeySearch } from "./key-search.js";
-import { Throttle } from "./live.js";
+import { Backoff, Throttle } from "./live.js";
 import { canReadMessages } from "./login.js";
 import { SearchRange } from "./search-range.js";
 import { ShardSearch } from "./shard-search.js";
@@ -19,7 +29,7 @@ import { groupUrl, keyOf, keyParameters, visit } from "./urls.js";
 
 const LIMIT = 20;
 const FOLLOW_MS = 1_000;
-/** Following waits this multiple of its last step's time, so that it adds little load. */
+/** Following waits this multiple of a step's time, so that it adds little load. */
 const BACKOFF_FACTOR = 4;
 /** Following keeps this many of the newest messages on the page. */
 const FOLLOW_LIMIT = 200;
@@ -118,7 +128,8 @@ export class Messages {
   #note = h("span");
   #stopButton = button("Stop", () => this.#stop(), { class: "small" });
   #newButton = button("Show new messages", () => this.#start(), { class: "small main" });
-  #moreButton = button("", () => this.#run(), { hidden: true });
+  #previousButton = button("Previous page", () => this.#turnBack(), { hidden: true });
+  #moreButton = button("", () => this.#readMore(), { hidden: true });
   #status = h(
     "div",
     { class: "search-status", hidden: true },
@@ -153,8 +164,9 @@ export class Messages {
     this.group = group;
     this.mayRead = canReadMessages(session);
     this.form = hasForm && this.mayRead ? new SearchForm(group) : null;
-    const more = h("div", { class: "pager" }, this.#moreButton);
-    this.element = h("div", {}, this.form?.element, this.#status, this.#errorBox, this.#result, more);
+    const more = h("div", { class: "pager" }, this.#previousButton, this.#moreButton);
+    const notices = [this.#status, this.#throttle.notice, this.#errorBox];
+    this.element = h("div", {}, this.form?.element, notices, this.#result, more);
   }
 
   /**
@@ -198,6 +210,18 @@ export class Messages {
     this.#show();
   }
 
+  #turnBack() {
+    if (this.#search instanceof ShardSearch) this.#search.turnBack();
+    this.#readMore();
+  }
+
+  async #readMore() {
+    const search = this.#search;
+    await this.#run();
+    // The older messages of a key are appended, so the user goes on reading where they are.
+    if (search === this.#search && search instanceof ShardSearch) showStart(this.element);
+  }
+
   /** Reads the next page, or follows the search until it is stopped. */
   async #run() {
     const search = this.#search;
@@ -207,6 +231,7 @@ export class Messages {
     const { signal } = this.#abort;
     const options = { signal, onProgress: () => this.#show() };
     this.#state = "running";
+    this.#throttle.forgetAge();
     update(this.#errorBox);
     this.#show();
     try {
@@ -227,6 +252,7 @@ export class Messages {
    * @param {ReadOptions} options
    */
   async #followUntilStopped(search, options) {
+    const backoff = new Backoff((costMs) => Math.max(FOLLOW_MS, costMs * BACKOFF_FACTOR));
     while (!options.signal.aborted) {
       const startedAt = performance.now();
       try {
@@ -239,7 +265,7 @@ export class Messages {
         update(this.#errorBox, errorLine(error));
       }
       this.#show();
-      const pause = Math.max(FOLLOW_MS, (performance.now() - startedAt) * BACKOFF_FACTOR);
+      const pause = backoff.after(performance.now() - startedAt);
       await new Promise((resolve) => setTimeout(resolve, pause));
     }
   }
@@ -260,11 +286,13 @@ export class Messages {
     );
     this.#stopButton.hidden = !isRunning;
     this.#newButton.hidden = isRunning || !this.#isOutdated;
+    const hasPrevious = search instanceof ShardSearch && search.hasPrevious;
+    this.#previousButton.hidden = this.#state !== "finished" || !hasPrevious;
     this.#moreButton.hidden = isRunning || !(search.hasMore || isInterrupted);
     setText(this.#moreButton, isInterrupted ? "Continue" : search.moreText);
     const activity = isFollowing ? `Following the newest ${FOLLOW_LIMIT}. ` : isRunning && "Searching… ";
     update(this.#note, activity, isInterrupted && "Stopped. ", search.describe(), search.range.describe());
-    const buttons = [this.#stopButton, this.#moreButton, this.#newButton];
+    const buttons = [this.#stopButton, this.#moreButton, this.#previousButton, this.#newButton];
     if (buttons.some((element) => element === focused && element.hidden))
       buttons.find((element) => !element.hidden)?.focus({ preventScroll: true });
     // Rendering large payloads is slow.
