@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::Timestamp;
 use crate::monitoring::{EntryId, FieldText};
+use crate::search::MessageRef;
 
 /// Body of `POST /streams/{p}/erase`. Unknown fields are rejected.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -89,6 +90,9 @@ pub struct ErasureProgress {
     pub finished: BTreeSet<String>,
     /// The number of messages and dead letters that had been found when the previous pass ended.
     pub found_before: Option<u64>,
+    /// Up to 1,000 covered copies that were redriven after `until`. A further copy names one of these as its
+    /// original.
+    pub late_copies: BTreeSet<MessageRef>,
     /// The result so far.
     pub result: ErasureResult,
 }

@@ -67,7 +67,7 @@ async fn stopped_consumer_leaves_no_key_or_error_in_its_report() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn running_call_is_named_and_prevents_success() {
     let (redis, daemon, _stream, log) = setup(1).await;
-    let ids = add_keyed(&redis, ["secret"]).await;
+    let ids = add_keyed(&redis, ["secret"; 3]).await;
     let gate = Arc::new(Semaphore::new(0));
     let builder = consumer_builder(&daemon, &redis, &EventLog::default(), "a");
     let _consumer = builder.start(gated_handler(&log, &gate)).await.unwrap();
@@ -77,7 +77,9 @@ async fn running_call_is_named_and_prevents_success() {
     let cause = format!("a call is still running for {} in member \"a\"", ids[0]);
     assert!(run.code == 1 && run.stdout.contains(&cause) && run.stderr.contains("incomplete"), "{run:?}");
 
-    gate.add_permits(1);
+    gate.add_permits(3);
+    wait_until_acked(&redis, 1).await;
+    assert_eq!(log.numbers(), [0], "the rest of the backlog stays discarded");
     erase(&daemon, "--key secret").await.expect_success();
     assert_eq!(redis.query::<u64>(&["XLEN", "orders:0"]), 0);
 }

@@ -79,9 +79,12 @@ export default async function ({ page, url, ask, until }) {
 
   await call(url, "POST", `${GROUP}/pause`, { requestedBy: "someone else" });
   await open("Pause", { Shards: "0", "Duration in minutes": "60" });
+  await press("Show plan");
   await press("Pause");
   await shows(page, ".outcome", /^Another pause keeps shard 0 paused until it is resumed/);
   await open("Resume");
+  await press("Show plan");
+  await shows(page, ".plan", /requested by .?someone else/);
   await call(url, "POST", `${GROUP}/resume`, { requestedBy: "someone else" });
   await press("Resume");
   await shows(page, ".outcome", /^Nothing was changed/);

@@ -36,7 +36,7 @@ async fn erases_a_prefix_in_every_state_and_nothing_else() {
     fixture.exec("XREADGROUP GROUP mail gone COUNT 2 STREAMS orders:0 >");
     fixture.exec("XADD orders:eu:0 * rsc-key a7:1");
     fixture.exec("XADD orders:billing:dlq * rsc-stream orders:0 rsc-id 1-0 rsc-key a70:1");
-    fixture.exec("XADD orders:billing:dlq * rsc-stream orders:1 rsc-id 1-0 rsc-field-key a7:1");
+    fixture.exec("XADD orders:billing:dlq * rsc-stream orders:1 rsc-id 1-0 rsc-key a7:1");
     fixture.exec("XADD orders:mail:dlq * rsc-stream orders:0 rsc-id 1-0 rsc-key a7:1");
     fixture.expect("delete orders mail", 0, &[]).await;
 
@@ -91,7 +91,11 @@ async fn key_field_comes_before_the_routing_key_and_a_full_redis_is_no_obstacle(
     for fields in ["customer 7", "rsc-key 7", "rsc-key order-1 customer 7", "rsc-key 7 customer 8"] {
         fixture.exec(&format!("XADD orders:1 * {fields}"));
     }
+    fixture.exec("XADD orders:mail:dlq * rsc-stream orders:1 rsc-id 1-0 rsc-field-key 7 customer 7");
+    fixture.expect("erase orders --key 7 --dry-run", 2, &["name that field with --key-field"]).await;
+
     fixture.exec("CONFIG SET maxmemory 1");
-    fixture.expect("erase orders --key 7 --key-field customer --reason r", 0, &["erased 3 messages"]).await;
+    let erased = ["erased 3 messages and 1 dead letter"];
+    fixture.expect("erase orders --key 7 --key-field customer --reason r", 0, &erased).await;
     assert_eq!(fixture.last_values("orders:1"), ["8"]);
 }

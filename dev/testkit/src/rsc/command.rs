@@ -35,7 +35,7 @@ impl CommandOutput {
 pub fn rsc_path() -> String {
     std::env::var("RSC_TEST_BINARY")
         .or_else(|_| std::env::var("CARGO_BIN_EXE_rsc"))
-        .expect("run the test with Cargo, or set RSC_TEST_BINARY to the path of rsc")
+        .unwrap_or_else(|_| panic!("run the test with Cargo, or set RSC_TEST_BINARY to the path of rsc"))
 }
 
 /// Builds a command that does not inherit any `RSC_*` variable.

@@ -66,9 +66,11 @@ fn new_owner_knows_the_declined_keys() {
 }
 
 mod long {
+    use super::*;
+
     #[test]
     fn new_owner_knows_twenty_thousand_declined_keys() {
-        super::check_takeover_of_declined_keys(super::Scale { tenants: 1_000, concurrency: 16 });
+        check_takeover_of_declined_keys(Scale { tenants: 1_000, concurrency: 16 });
     }
 
     #[test]

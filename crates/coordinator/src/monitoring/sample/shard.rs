@@ -390,6 +390,8 @@ fn count_trimmed(
         let is_reliable = has_counters && has_every_delivery;
         return match group.skipped {
             Some(skipped) if is_relevant && is_reliable && skipped <= ever_removed(stream) => skipped,
+            // An erasure leaves a gap in the IDs, but none in the counters.
+            Some(0) => 0,
             _ => u64::from(has_new_gap),
         };
     };

@@ -14,7 +14,7 @@ use rsc_protocol::key_requests::{BacklogRequest, Disposal, KeyRequest};
 use rsc_protocol::keys::fence_key;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::{ErrorCode, GroupKey};
-use rsc_store::PendingIn;
+use rsc_store::{PendingIn, ReadResult};
 use tokio::time::Instant;
 
 use super::matching::Match;
@@ -30,8 +30,10 @@ const MAX_LISTED_HOLDERS: usize = 100;
 
 /// Who may have the pending messages of a Redis consumer group.
 enum Consumers {
-    /// The shard is free, or the group has been deleted.
+    /// The shard is free, or the group's last members are gone with it.
     Nobody,
+    /// The members of a group that was deleted while they had leases or retained keys.
+    FormerMembers,
     /// The members of a group, in this shard.
     Members(Box<Group>, u32),
     /// Another application, or the members of a group whose metadata is unusable.
@@ -99,7 +101,7 @@ impl Step {
         let group = match load_group(&self.data.catalog, &key).await {
             Ok(group) => group,
             Err(error) if error.code == ErrorCode::GroupNotFound && self.stream.keys.has_group(name) => {
-                return Ok(Consumers::Nobody);
+                return self.consumers_of_deleted(&key, *shard).await;
             }
             Err(error) if error.code == ErrorCode::RedisUnavailable => return Err(error),
             Err(_) => return Ok(Consumers::Unknown),
@@ -109,6 +111,21 @@ impl Step {
             return Ok(Consumers::Nobody);
         }
         Ok(Consumers::Members(Box::new(group), *shard))
+    }
+
+    async fn consumers_of_deleted(&self, group: &GroupKey, shard: u32) -> Result<Consumers> {
+        let storage = &self.data.storage;
+        let failed = failed("read a deleted group", &self.prefix);
+        let has_lease = match storage.store.read(group).await.map_err(&failed)? {
+            ReadResult::Missing { tombstone, now } => {
+                tombstone.is_some_and(|stored| stored.reading_until > now)
+            }
+            // It has been created again.
+            _ => true,
+        };
+        let retained = retained::poll_all(storage, group, &ShardSet::from_iter([shard])).await;
+        let is_free = !has_lease && retained.map_err(&failed)?.is_empty();
+        Ok(if is_free { Consumers::Nobody } else { Consumers::FormerMembers })
     }
 
     /// Returns the requests that make an owner let go of the `pending` ones among `matches`.
@@ -143,6 +160,9 @@ impl Step {
         }
         let cause = match consumers {
             Consumers::Members(group, shard) => self.why_members_keep(group, *shard, &pending.ids).await?,
+            Consumers::FormerMembers => {
+                "it is deleted, but its members may still be running; wait for their leases".to_owned()
+            }
             Consumers::Nobody | Consumers::Unknown => {
                 "its consumers cannot be told, because the coordinator does not manage the group or cannot \
                  read its metadata; have them acknowledge the messages"

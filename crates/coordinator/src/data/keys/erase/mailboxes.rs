@@ -13,7 +13,7 @@ use rsc_protocol::tenants::TenantReport;
 use rsc_protocol::{ErrorCode, GroupKey};
 use rsc_store::{MailboxEdit, MailboxField};
 
-use super::matching::Selector;
+use super::matching::{Selector, needs_key_field};
 use super::{Source, Step};
 use crate::data::keys::requests::BATCH_SIZE;
 use crate::data::stream::failed;
@@ -49,6 +49,9 @@ impl Step {
         let failed = failed("clean a mailbox", &self.prefix);
         let selector = &self.coverage.selector;
         let last_id = self.coverage.last_id(&Source::Shard(shard));
+        // The discards of an incomplete erasure stay, or the remaining messages would start one by one.
+        let is_incomplete = !self.progress.lock().result.holders.is_empty();
+        let requests_until = last_id.filter(|_| !is_incomplete);
         for _ in 0..MAX_ATTEMPTS {
             let fields = store.mailbox(group, shard).await.map_err(&failed)?;
             let contents: Vec<(MailboxField, Content)> = fields.into_iter().filter_map(decode).collect();
@@ -64,15 +67,26 @@ impl Step {
                 }
             }
             if self.dry_run {
-                return Ok(!named.is_empty());
+                let mut contents = contents.into_iter().map(|(_, content)| content);
+                let has_mention = |content: Content| content.without(selector, &named, last_id).is_some();
+                return Ok(contents.any(has_mention));
             }
             for batch in Vec::from_iter(finished.clone()).chunks(BATCH_SIZE) {
                 let pending = store.pending(group, shard, batch).await.map_err(&failed)?.entries;
                 finished.retain(|id| !pending.contains_key(id));
             }
+            // The search has left no message with this `rsc-key` pending. A cut key may be another one.
+            let rows = contents.iter().flat_map(|(_, content)| content.rows());
+            let mut overlooked = rows.filter(|(id, _)| Some(*id) <= last_id && !finished.contains(id));
+            if !is_incomplete
+                && selector.uses_routing_key()
+                && overlooked.any(|(_, key)| key.is_some_and(|key| selector.matches(key.as_ref())))
+            {
+                return Err(needs_key_field());
+            }
             let mut edits = Vec::new();
             for (field, content) in contents {
-                if let Some(value) = content.without(selector, &finished, last_id) {
+                if let Some(value) = content.without(selector, &finished, requests_until) {
                     edits.push(MailboxEdit { field, value });
                 }
             }

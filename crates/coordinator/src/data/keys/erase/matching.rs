@@ -16,6 +16,9 @@ use super::Source;
 use crate::query::condition;
 use crate::stream::dead_letter::Parsed;
 
+/// A larger number of these would not fit into a request.
+const MAX_LATE_COPIES: usize = 1_000;
+
 /// The key or the prefix of a request.
 pub(super) struct Selector {
     text: Vec<u8>,
@@ -28,9 +31,8 @@ pub(super) struct Coverage {
     prefix: String,
     pub(super) selector: Selector,
     pub(super) limit: ErasureLimit,
-    /// The covered copies that were redriven after the plan. A further copy names one of these as its
-    /// original.
-    late_copies: Mutex<BTreeSet<MessageRef>>,
+    /// See [`ErasureProgress::late_copies`](rsc_protocol::erasure::ErasureProgress::late_copies).
+    pub(super) late_copies: Mutex<BTreeSet<MessageRef>>,
 }
 
 /// A covered entry.
@@ -89,8 +91,13 @@ impl Selector {
 }
 
 impl Coverage {
-    pub(super) fn new(prefix: String, selector: Selector, limit: ErasureLimit) -> Self {
-        Coverage { prefix, selector, limit, late_copies: Mutex::default() }
+    pub(super) fn new(
+        prefix: String,
+        selector: Selector,
+        limit: ErasureLimit,
+        late_copies: BTreeSet<MessageRef>,
+    ) -> Self {
+        Coverage { prefix, selector, limit, late_copies: Mutex::new(late_copies) }
     }
 
     /// Returns the covered ones among `entries`, which have a selected key.
@@ -105,7 +112,11 @@ impl Coverage {
                 continue;
             }
             if let (Source::Shard(shard_index), false) = (source, is_in_plan) {
-                self.late_copies.lock().insert(MessageRef { id: entry.id, shard_index: *shard_index });
+                let mut late_copies = self.late_copies.lock();
+                late_copies.insert(MessageRef { id: entry.id, shard_index: *shard_index });
+                if late_copies.len() > MAX_LATE_COPIES {
+                    late_copies.pop_first();
+                }
             }
             // The key of a shortened entry can be cut or missing.
             let key = key_fields.iter().find_map(|name| field(&entry.fields, name));
@@ -117,6 +128,18 @@ impl Coverage {
             matches.push(Match { id: entry.id, key: key.to_vec(), backlog_end });
         }
         matches
+    }
+
+    /// Fails if the search has found dead letters, but cannot have found their messages.
+    pub(super) fn check_key_field(&self, entries: &[StreamMessage]) -> Result<()> {
+        let lacks_key = |entry: &StreamMessage| {
+            field(&entry.fields, envelope::KEY).is_none()
+                && field(&entry.fields, dead_letter::FIELD_KEY).is_some()
+        };
+        if self.selector.uses_routing_key() && entries.iter().any(lacks_key) {
+            return Err(needs_key_field());
+        }
+        Ok(())
     }
 
     /// Returns the last ID that `source` had in the plan.
@@ -146,6 +169,12 @@ impl Coverage {
     }
 }
 
+/// Returns the error for a key that only consumers have found in a message.
+pub(super) fn needs_key_field() -> CoordinatorError {
+    CoordinatorError::invalid("consumers take a matching key from another field than rsc-key")
+        .with_hint("name that field with --key-field, or keyField")
+}
+
 #[cfg(test)]
 mod tests {
     use rsc_protocol::{GroupKey, Timestamp};
@@ -161,7 +190,7 @@ mod tests {
         let last_ids = [("0", "50-0"), ("g:dlq", "60-0")];
         let last_ids = last_ids.map(|(name, id)| (name.to_owned(), id.parse().unwrap())).into();
         let limit = ErasureLimit { time: Timestamp::from_millis(100), last_ids };
-        Coverage::new("orders".to_owned(), selector("k", false), limit)
+        Coverage::new("orders".to_owned(), selector("k", false), limit, BTreeSet::new())
     }
 
     fn entry(id: &str, fields: &[(&str, &str)]) -> StreamMessage {

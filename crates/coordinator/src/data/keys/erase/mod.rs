@@ -152,7 +152,7 @@ impl Step {
             progress
         });
         Ok(Step {
-            coverage: Coverage::new(prefix.clone(), selector, limit),
+            coverage: Coverage::new(prefix.clone(), selector, limit, progress.late_copies.clone()),
             requester: request.requested_by.chars().take(MAX_REQUESTER_CHARS).collect(),
             dry_run: request.dry_run,
             deadline: Instant::now() + STEP_TIME,
@@ -167,7 +167,8 @@ impl Step {
 
     async fn run(self) -> Result<EraseResponse> {
         let is_last = self.run_passes().await?;
-        let progress = self.progress.into_inner();
+        let late_copies = self.coverage.late_copies.into_inner();
+        let progress = ErasureProgress { late_copies, ..self.progress.into_inner() };
         let result = progress.result.clone();
         let until = self.coverage.limit;
         let (continue_with, confirm_with) = if is_last {
@@ -234,6 +235,7 @@ impl Step {
             let filter = self.coverage.selector.filter();
             let page = self.data.storage.messages()?.search(&key, &filter, &range, MAX_READ_BYTES).await;
             let page = page.map_err(failed("search for a key", &key))?;
+            self.coverage.check_key_field(&page.messages)?;
             let matches = self.coverage.select(source, &page.messages);
             let is_counting = self.dry_run || matches.is_empty();
             let remaining = if is_counting { 0 } else { self.erase(source, &matches).await? };
