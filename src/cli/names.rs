@@ -170,7 +170,9 @@ mod tests {
             let path = command.get_bin_name().unwrap();
             let value_names = ["STREAM", "GROUP", "PREFIX"];
             let is_name = |arg: &&Arg| value_names.iter().any(|name| has_value_name(arg, name));
-            let names: Vec<&Arg> = command.get_arguments().filter(is_name).collect();
+            let mut names: Vec<&Arg> = command.get_arguments().filter(is_name).collect();
+            // This prefix is that of keys, and not of a stream.
+            names.retain(|arg| (path, arg.get_id().as_str()) != ("rsc erase", "prefix"));
             // These take a list of streams, and `init` takes patterns.
             let may_use_options = ["rsc sidecar", "rsc init"].contains(&path);
             assert!(may_use_options || names.iter().all(|arg| arg.is_positional()), "{path}");

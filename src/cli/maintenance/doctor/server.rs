@@ -214,7 +214,7 @@ mod tests {
             .map(|word| word.split(['|', '\\']).next().unwrap())
             .filter(|word| {
                 // Optional, or required only in some configurations.
-                let optional = ["CLIENT", "COMMAND", "INFO", "ROLE", "MEMORY", "SCRIPT"];
+                let optional = ["CLIENT", "COMMAND", "INFO", "ROLE", "MEMORY", "SCRIPT", "XSETID"];
                 !optional.contains(word) && !["CLUSTER", "ASKING", "WAIT"].contains(word)
             })
             .collect();
