@@ -19,7 +19,7 @@ use crate::http::extract::body::JsonBody;
 use crate::http::extract::names::{GroupPath, StreamPath};
 use crate::http::extract::query::Query;
 use crate::http::middleware::access::{check_selection, may_see_messages};
-use crate::http::middleware::audit::record_change;
+use crate::http::middleware::audit::{record_change, record_incomplete};
 use crate::http::response::json_response;
 use crate::http::route_spec::{REDRIVE, RouteSpec};
 use crate::http::state::AppState;
@@ -101,6 +101,9 @@ pub(crate) async fn erase(
         "isComplete": response.is_complete,
     });
     record_change(&http, &requested, counts);
+    if !response.dry_run && !response.is_complete {
+        record_incomplete(&http, "the erasure is not complete unless a later entry for it is DONE");
+    }
     Ok(json_response(HttpResponse::Ok(), &response))
 }
 

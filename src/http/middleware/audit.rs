@@ -62,12 +62,20 @@ pub(crate) fn record_change(request: &HttpRequest, before: impl Serialize, after
     request.extensions_mut().insert(change);
 }
 
-/// A request extension through which a handler reports that there was nothing to change.
-struct NoChange;
+/// A request extension through which a handler reports that its success was not simply `DONE`.
+enum Success {
+    Unchanged,
+    Incomplete { message: &'static str },
+}
 
 /// Gives the audit entry of a successful request the outcome `UNCHANGED`.
 pub(crate) fn record_no_change(request: &HttpRequest) {
-    request.extensions_mut().insert(NoChange);
+    request.extensions_mut().insert(Success::Unchanged);
+}
+
+/// Gives the audit entry of a successful request the outcome `UNKNOWN`, because it was only a part of the change.
+pub(crate) fn record_incomplete(request: &HttpRequest, message: &'static str) {
+    request.extensions_mut().insert(Success::Incomplete { message });
 }
 
 /// A pending audit entry. If dropped unfinished (shutdown or panic), it is written as `UNANSWERED`.
@@ -186,8 +194,14 @@ impl AuditGuard {
             entry.before = change.before;
             entry.after = change.after;
         }
-        if response.request().extensions().contains::<NoChange>() {
-            self.success = AuditOutcome::Unchanged;
+        let success = response.request().extensions_mut().remove::<Success>();
+        match (success, &mut self.entry) {
+            (Some(Success::Unchanged), _) => self.success = AuditOutcome::Unchanged,
+            (Some(Success::Incomplete { message }), Some(entry)) => {
+                self.success = AuditOutcome::Unknown;
+                entry.message = Some(message.to_owned());
+            }
+            _ => {}
         }
         let error = response.response().extensions().get::<ApiError>().cloned();
         self.finish(response.status(), error).await;

@@ -76,6 +76,8 @@ async fn running_call_is_named_and_prevents_success() {
     let run = erase(&daemon, "--key secret").await;
     let cause = format!("a call is still running for {} in member \"a\"", ids[0]);
     assert!(run.code == 1 && run.stdout.contains(&cause) && run.stderr.contains("incomplete"), "{run:?}");
+    let audit = daemon.api().get("/coord/v1/monitoring/audit").await.success();
+    assert_eq!(audit["entries"][0]["entry"]["outcome"], "UNKNOWN");
 
     gate.add_permits(3);
     wait_until_acked(&redis, 1).await;
