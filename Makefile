@@ -49,6 +49,8 @@ static-checks: ## Install the tools, and run the checks that need no build
 long-tests: ## Run the long tests, and the store and client tests on every server; needs micromamba
 	scripts/install-tools all
 	scripts/test long
+	scripts/python crashes
+	scripts/examples test -m long
 
 # Selecting the same packages lets rustdoc reuse the dependencies that `cargo check` has built.
 PRODUCT = --workspace --exclude rsc-simulation --exclude rsc-testkit --exclude rsc-bench

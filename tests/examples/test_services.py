@@ -100,6 +100,7 @@ def test_request_reaches_its_handler_and_ctrl_c_ends_everything(example: Example
         wait_until(lambda: not Path(directory).exists())
 
 
+@pytest.mark.long
 @each_example
 def test_request_cannot_overtake_an_earlier_one_of_its_key(example: Example) -> None:
     with run(example) as running:
@@ -126,6 +127,7 @@ def test_request_cannot_overtake_an_earlier_one_of_its_key(example: Example) -> 
         running.wait_until_booked(3)
 
 
+@pytest.mark.long
 @each_example
 def test_handler_that_loses_its_connection_books_its_event_once(example: Example) -> None:
     with run(example) as running:
@@ -241,6 +243,7 @@ class CoordinatorProxy(socketserver.ThreadingTCPServer):
 
 
 # In Java, the starter replaces a consumer that has died.
+@pytest.mark.long
 @pytest.mark.parametrize("example", [Python(), Django(), Node(), Go(), Rust()], ids=name_of)
 def test_process_whose_consumer_has_died_exits_with_1(example: Example) -> None:
     with Deployment(rsc=RSC, redis_server=REDIS_SERVER) as deployment, Servers() as servers:

@@ -259,7 +259,7 @@ mod with_python {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    #[ignore = "needs the Python package: scripts/python verify"]
+    #[ignore = "needs the Python package: scripts/python crashes"]
     async fn mixed_python_and_rust_group_keeps_key_order_and_loses_nothing() {
         let plan = Plan {
             // Without a handler delay, it takes more messages to keep the consumers busy.
