@@ -44,7 +44,7 @@ pub struct EraseResponse {
     pub is_complete: bool,
     /// The result of all steps so far.
     pub result: ErasureResult,
-    /// What the caller should know before it confirms.
+    /// Warnings to show before the caller confirms.
     pub warnings: Vec<String>,
     /// Present unless this was the last step. Send the same request again with these fields.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -97,7 +97,7 @@ pub struct ErasureProgress {
     pub result: ErasureResult,
 }
 
-/// What an erasure has removed, or its dry run has found.
+/// The counts of an erasure, or of its dry run.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]

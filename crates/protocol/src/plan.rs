@@ -65,7 +65,7 @@ pub struct PlanLimit {
     pub last_ids: Option<BTreeSet<MessageRef>>,
 }
 
-/// What a later request needs to tell whether an administrator has changed anything that a plan covers.
+/// The record by which a later request tells whether an administrator has changed anything that a plan covers.
 ///
 /// It is sent as one string. A coordinator of another version then finds the plan outdated, whereas it
 /// would reject an unknown field as a mistake of the caller.

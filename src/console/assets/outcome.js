@@ -7,7 +7,7 @@ let logouts = 0;
 
 /**
  * Returns the function that shows the outcome of a change that begins now. A reply can arrive after a logout,
- * and is then not for the eyes of whoever has the screen.
+ * and the next user of the screen must not see it.
  * @returns {typeof showOutcome}
  */
 export function outcomeReporter() {

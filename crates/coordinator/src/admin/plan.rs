@@ -25,7 +25,7 @@ const DEAD_LETTERS_PER_PAGE: usize = 500;
 /// The number of shards whose requests are read at a time, if Redis is nearby.
 const CONCURRENT_READS: usize = 16;
 
-/// What the plan of an operation covers: the stream's retention, and the state of its groups.
+/// The state that an operation's plan covers: the stream's retention, and its groups.
 pub(crate) struct Coverage<'a> {
     pub(crate) prefix: &'a str,
     /// All readable groups of the stream. A dry run must read them before what it shows.

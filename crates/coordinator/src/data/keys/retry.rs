@@ -79,7 +79,7 @@ impl DataOperations {
 fn is_retryable(row: &KeyReport, selection: &Selection) -> bool {
     match row.state {
         KeyState::Failing | KeyState::Delayed | KeyState::Overdue => true,
-        // A call that is merely long is not failing. Whoever names its key may know that it is about to fail.
+        // A call that is merely long is not failing. A caller with its key may know that it is about to fail.
         KeyState::Running => row.last_error.is_some() || selection.key.is_some(),
         KeyState::Held | KeyState::Busy | KeyState::Behind | KeyState::Ok | KeyState::Unknown => false,
     }

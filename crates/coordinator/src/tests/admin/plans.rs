@@ -1,4 +1,4 @@
-//! What outdates a plan, and what does not (protocol: "Confirming a plan").
+//! Tests which changes outdate a plan (protocol: "Confirming a plan").
 
 use std::fmt::Debug;
 

@@ -28,10 +28,10 @@ use crate::stream::groups::load_group;
 const MAX_STALL: Duration = Duration::from_secs(10);
 const MAX_LISTED_HOLDERS: usize = 100;
 
-/// Who may have the pending messages of a Redis consumer group.
+/// The consumers that may have the pending messages of a Redis consumer group.
 enum Consumers {
     /// The shard is free, or the group's last members are gone with it.
-    Nobody,
+    Gone,
     /// The members of a group that was deleted while they had leases or retained keys.
     FormerMembers,
     /// The members of a group, in this shard.
@@ -73,7 +73,7 @@ impl Step {
                     self.data.add_requests(&group.key, *shard, &requests, MAX_LIST_BYTES).await?;
                 }
                 match consumers {
-                    Consumers::Nobody => free.push(pending),
+                    Consumers::Gone => free.push(pending),
                     _ => holders.push((pending, consumers)),
                 }
             }
@@ -108,7 +108,7 @@ impl Step {
         };
         let is_free = retained::are_free(&self.data.storage, &group, &ShardSet::from_iter([*shard])).await;
         if is_free.map_err(failed("read retained keys", &self.prefix))? {
-            return Ok(Consumers::Nobody);
+            return Ok(Consumers::Gone);
         }
         Ok(Consumers::Members(Box::new(group), *shard))
     }
@@ -125,7 +125,7 @@ impl Step {
         };
         let retained = retained::poll_all(storage, group, &ShardSet::from_iter([shard])).await;
         let is_free = !has_lease && retained.map_err(&failed)?.is_empty();
-        Ok(if is_free { Consumers::Nobody } else { Consumers::FormerMembers })
+        Ok(if is_free { Consumers::Gone } else { Consumers::FormerMembers })
     }
 
     /// Returns the requests that make an owner let go of the `pending` ones among `matches`.
@@ -163,7 +163,7 @@ impl Step {
             Consumers::FormerMembers => {
                 "it is deleted, but its members may still be running; wait for their leases".to_owned()
             }
-            Consumers::Nobody | Consumers::Unknown => {
+            Consumers::Gone | Consumers::Unknown => {
                 "its consumers cannot be told, because the coordinator does not manage the group or cannot \
                  read its metadata; have them acknowledge the messages"
                     .to_owned()
