@@ -1,7 +1,5 @@
 //! Keeps Redis from filling up: trim first, then warn, then refuse (protocol: "Full shards", ADR 0027).
 //!
-//! `docs/internals/memory.md` follows a growing backlog through these modules.
-//!
 //! | Module | Responsibility |
 //! | --- | --- |
 //! | `poll` | The job that reads the memory use of each node, and has retention trim it |
