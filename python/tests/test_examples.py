@@ -86,6 +86,7 @@ def test_readme_example_handles_its_order(
 ) -> None:
     stream = new_stream(group="billing")
     program = start(servers, snippet("README.md", 0), stream)
+    start(servers, snippet("README.md", 1), stream).finish()
     program.wait_for("customer-7 ordered 12")
     wait_until(stream.is_consumed)
 
