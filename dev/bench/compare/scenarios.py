@@ -277,8 +277,8 @@ class Scenario:
 
 
 SCENARIOS = {
-    "drain": Scenario("Drain of 100,000", drain),
-    "long-drain": Scenario("Drain of a million", long_drain),
+    "drain": Scenario("Backlog of 100,000", drain),
+    "long-drain": Scenario("Backlog of a million", long_drain),
     "slow-handler": Scenario("20 ms handler", slow_handler),
     "publishing": Scenario("Publishing", publishing),
     "latency": Scenario("Latency", latency),
