@@ -24,6 +24,14 @@ DURATION_FUNCTIONS = {
 }
 QUANTITY = r"(\d+(?:[.,]\d+)?) ?(ms|s|min|m|MiB|MB|)\b"
 
+GO_INITIALISMS = {"ca", "id"}
+SPRING_PREFIXES = {
+    "Consumer": "rsc.consumer.",
+    "Producer": "rsc.producer.",
+    "All clients": "rsc.",
+    "Redis settings": "rsc.redis.",
+}
+
 
 @dataclass(frozen=True)
 class Option:
@@ -36,19 +44,49 @@ def cells(row: str) -> list[str]:
     return [cell.strip() for cell in row.strip("|").split("|")]
 
 
+def regular_names(heading: str, name: str) -> dict[str, list[str]]:
+    """Spells an option in each language, by the rule that the reference gives."""
+    words = name.split("_")
+    pascal = "".join(word.upper() if word in GO_INITIALISMS else word.title() for word in words)
+    camel = words[0] + "".join(word.title() for word in words[1:])
+    kebab = "-".join(words)
+    if heading == "Redis settings":
+        java = f"with{camel[0].upper()}{camel[1:]}"
+        go = pascal
+        flag = f"--redis-{kebab}"
+    else:
+        java = camel
+        go = f"With{pascal}"
+        flag = f"--{kebab}"
+    return {
+        "Python": [name],
+        "Node": [camel],
+        "Java": [java],
+        "Spring Boot": [SPRING_PREFIXES[heading] + kebab],
+        "Go": [go],
+        "Rust": [name],
+        "Command": [flag],
+    }
+
+
 def read_section(heading: str) -> dict[str, Option]:
-    """Joins a section's two tables, whose rows have the same order."""
+    """Joins a section's table of options with its table of irregular names."""
     text = bindings.find(PAGE, rf"^## {heading}\n(.*?)(?:^## |\Z)")
     tables = [table.splitlines() for table in re.findall(r"(?:^\|.*\n)+", text, re.MULTILINE)]
     descriptions, spellings = tables
     languages = cells(spellings[0])
-    options = {}
-    for description, spelling in zip(descriptions[2:], spellings[2:], strict=True):
-        name, default, _ = cells(description)
+    irregular = {}
+    for spelling in spellings[2:]:
         names = [re.findall("`(.*?)`", cell) for cell in cells(spelling)]
-        if name not in cells(spelling):
-            raise ValueError(f"{PAGE}: the tables of {heading} have another order at {name}")
-        options[name.strip("`")] = Option(default, dict(zip(languages, names, strict=True)))
+        first_name = next(cell[0] for cell in names if cell)
+        irregular[first_name] = dict(zip(languages, names, strict=True))
+    options = {}
+    for description in descriptions[2:]:
+        quoted_name, default, _ = cells(description)
+        name = quoted_name.strip("`")
+        options[name] = Option(default, irregular.pop(name, None) or regular_names(heading, name))
+    if irregular:
+        raise ValueError(f"{PAGE}: {heading} does not describe {', '.join(irregular)}")
     return options
 
 
