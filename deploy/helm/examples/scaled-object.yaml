@@ -8,7 +8,7 @@ spec:
   scaleTargetRef:
     name: billing
   # With 0, allow about 30 s plus the polling interval until the first consumer starts: idle streams
-  # are checked less often (docs/operations/lag.md, "Cost").
+  # are checked less often (`lag.sample-interval` in config/rsc.toml).
   minReplicaCount: 1
   # The shard count. Further consumers would get no shard.
   maxReplicaCount: 12
