@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import { execFile, spawn } from "node:child_process";
 import { once } from "node:events";
-import { mkdir, readFile, writeFile } from "node:fs/promises";
+import { copyFile, mkdir, readFile, writeFile } from "node:fs/promises";
 import { createServer, type RequestListener } from "node:http";
 import type { AddressInfo } from "node:net";
 import { json } from "node:stream/consumers";
@@ -59,9 +59,10 @@ before(async () => {
       );
     }
   }
-  // The examples of each of these guides form one program.
-  for (const guide of ["testing", "webhooks", "chat"]) {
-    await writeFile(`build/guide/${guide}.mts`, (await readExamples(guide)).join("\n"));
+  // The examples of this guide form one program.
+  await writeFile("build/guide/testing.mts", (await readExamples("testing")).join("\n"));
+  for (const guide of ["webhooks", "chat"]) {
+    await copyFile(`../examples/guides/${guide}.ts`, `build/guide/${guide}.mts`);
   }
   const compilerOptions = { strict: true, target: "esnext", module: "nodenext", types: ["node"] };
   await writeFile("build/guide/tsconfig.json", JSON.stringify({ compilerOptions }));

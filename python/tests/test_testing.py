@@ -66,7 +66,7 @@ def test_runs_the_guide_and_cleans_up_after_a_kill(servers: Servers) -> None:
     for test in re.findall(r"^def (test_\w+)", source, re.MULTILINE):
         program.wait_for(f"::{test}")
     output = program.finish(-9)
-    assert output.count("PASSED") == 10 and "ERROR" not in output, output
+    assert output.count("PASSED") == 9 and "ERROR" not in output, output
     ports = [int(url.rpartition(":")[2]) for url in output.split("\nurls ")[1].split()]
     wait_until(lambda: not any(map(is_listening, ports)) and not list(temporary.glob("rsc-*")))
 

@@ -3,18 +3,6 @@
 //! The client cannot do this, because a published crate must not read files outside its directory.
 
 #[cfg(doctest)]
-#[doc = include_str!("../../../docs/guides/batches.md")]
-struct Batches;
-
-#[cfg(doctest)]
-#[doc = include_str!("../../../docs/guides/deploys.md")]
-struct Deploys;
-
-#[cfg(doctest)]
-#[doc = include_str!("../../../docs/guides/failures.md")]
-struct Failures;
-
-#[cfg(doctest)]
 #[doc = include_str!("../../../docs/production.md")]
 struct Production;
 

@@ -10,8 +10,6 @@ import dev.rsc.spring.RscTest;
 import dev.rsc.spring.RscTestServers;
 import java.io.IOException;
 import java.net.InetSocketAddress;
-import java.nio.file.Files;
-import java.nio.file.Path;
 import java.time.Duration;
 import java.util.List;
 import java.util.Map;
@@ -19,14 +17,12 @@ import java.util.concurrent.ConcurrentLinkedQueue;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.Timeout;
 import org.junit.jupiter.api.extension.ExtendWith;
-import org.junit.jupiter.params.ParameterizedTest;
-import org.junit.jupiter.params.provider.CsvSource;
 import org.springframework.boot.autoconfigure.AutoConfigurations;
 import org.springframework.boot.test.context.runner.ApplicationContextRunner;
 import org.springframework.boot.test.system.CapturedOutput;
 import org.springframework.boot.test.system.OutputCaptureExtension;
 
-/** Runs the listeners that the pages in {@code docs/guides} show. */
+/** Runs the listeners that the pages in {@code docs/guides} link to. */
 @Timeout(120)
 @ExtendWith(OutputCaptureExtension.class)
 class GuidesTest {
@@ -38,14 +34,6 @@ class GuidesTest {
     private final ApplicationContextRunner runner = new ApplicationContextRunner()
             .withConfiguration(AutoConfigurations.of(RscAutoConfiguration.class))
             .withUserConfiguration(WithServers.class);
-
-    @ParameterizedTest
-    @CsvSource({"batches, Warehouse", "deploys, Reports", "failures, InvoiceSender", "tenants, TenantBilling"})
-    void guideShowsTheListenerThatIsTested(String guide, String listener) throws IOException {
-        var page = Files.readString(Path.of("../../../docs/guides", guide + ".md"));
-        var source = Files.readString(Path.of("../src/dev/rsc/guides", listener + ".java"));
-        assertThat(page).contains(source.replace("package dev.rsc.guides;\n\n", "```java\n") + "```");
-    }
 
     @Test
     void batchesDeploysAndTenantsHandleTheirMessages(CapturedOutput output) {
