@@ -1,10 +1,10 @@
 //! The `rsc` binary: the coordinator server and its command-line tools.
 //!
 //! Each module imports only from those before it: `config`, `auth`, `telemetry`, `services`,
-//! `console`, `http`, `server`, `cli`.
+//! `console`, `http`, `server`, `commands`.
 
 mod auth;
-mod cli;
+mod commands;
 mod config;
 mod console;
 mod http;
@@ -18,7 +18,7 @@ use rsc_cli::admin::AdminCommand;
 use rsc_process::stdio::{print, print_document, print_error};
 use rsc_store::{SettingsError, StoreError};
 
-use cli::{Command, ConfigCommand, RepairCommand};
+use commands::{Command, ConfigCommand, RepairCommand};
 
 /// A heartbeat makes many small allocations, some of which are freed on another thread.
 #[global_allocator]
@@ -34,13 +34,13 @@ fn main() -> ExitCode {
     if let Some(transport) = rsc_sidecar::child::requested() {
         return finish(rsc_sidecar::child::run(transport));
     }
-    match cli::parse().command {
+    match commands::parse().command {
         Command::Serve(arguments) => with_configuration(arguments.sources(), |loaded| {
             let _traces = telemetry::logging::init_logging_and_traces(&loaded.config.telemetry)?;
             server::run(loaded.config, &arguments.sources())
         }),
-        Command::Dev(arguments) => finish(cli::dev::run(arguments)),
-        Command::Init(arguments) => finish(cli::init::run(&arguments)),
+        Command::Dev(arguments) => finish(commands::dev::run(arguments)),
+        Command::Init(arguments) => finish(commands::init::run(&arguments)),
         Command::Config { command: ConfigCommand::Check(arguments) } => {
             with_configuration(arguments.sources(), |loaded| {
                 server::bootstrap::check(&loaded.config)?;
@@ -55,16 +55,16 @@ fn main() -> ExitCode {
             })
         }
         Command::Config { command: ConfigCommand::Probe(arguments) } => {
-            with_configuration(arguments.sources(), |loaded| cli::probe::run(&loaded.config.server))
+            with_configuration(arguments.sources(), |loaded| commands::probe::run(&loaded.config.server))
         }
         Command::Config { command: ConfigCommand::HashPassword } => {
-            finish(cli::maintenance::hash_password::run())
+            finish(commands::maintenance::hash_password::run())
         }
         Command::Sidecar(arguments) => finish(rsc_sidecar::run(&arguments)),
         Command::Relay(arguments) => finish(rsc_relay::run(&arguments)),
         Command::Consume(arguments) => finish(rsc_cli::stream::consume::run(&arguments)),
         Command::Doctor(arguments) => with_configuration(arguments.config.sources(), |loaded| {
-            cli::maintenance::doctor::run(loaded, &arguments)
+            commands::maintenance::doctor::run(loaded, &arguments)
         }),
         Command::Produce(arguments) => {
             let result = rsc_cli::stream::produce::run(&arguments);
@@ -73,35 +73,35 @@ fn main() -> ExitCode {
             });
             let code = finish(result);
             if is_rejected {
-                cli::print_whole_name_hint();
+                commands::print_whole_name_hint();
             }
             code
         }
         Command::Repair { command: RepairCommand::Index(arguments) } => {
             with_configuration(arguments.config.sources(), |loaded| {
-                cli::maintenance::repair::run(loaded, &arguments)
+                commands::maintenance::repair::run(loaded, &arguments)
             })
         }
         Command::Repair { command: RepairCommand::Shards(arguments) } => {
             rsc_cli::admin::run(&AdminCommand::RepairShards(*arguments))
         }
         Command::Backup(arguments) => with_configuration(arguments.config.sources(), |loaded| {
-            cli::maintenance::backup::run(loaded, &arguments)
+            commands::maintenance::backup::run(loaded, &arguments)
         }),
         Command::Restore(arguments) => with_configuration(arguments.config.sources(), |loaded| {
-            cli::maintenance::restore::run(loaded, &arguments)
+            commands::maintenance::restore::run(loaded, &arguments)
         }),
         Command::Admin(command) => {
             let code = rsc_cli::admin::run(&command);
             if code == ExitCode::from(NOT_FOUND) {
-                cli::print_whole_name_hint();
+                commands::print_whole_name_hint();
             }
             code
         }
         Command::Completions { shell } => {
-            finish(cli::completions(shell).and_then(|text| print(&text)).map(|()| ExitCode::SUCCESS))
+            finish(commands::completions(shell).and_then(|text| print(&text)).map(|()| ExitCode::SUCCESS))
         }
-        Command::ManPages { directory } => finish(cli::man_pages(&directory)),
+        Command::ManPages { directory } => finish(commands::man_pages(&directory)),
     }
 }
 

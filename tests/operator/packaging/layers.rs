@@ -49,7 +49,7 @@ fn check(folder: &str, prefix: &str, layers: &[String]) {
 #[test]
 fn modules_import_only_from_lower_layers() {
     check("src", "crate::", &listed_in("src/main.rs"));
-    check("src/cli", "crate::cli::", &listed_in("src/cli/mod.rs"));
+    check("src/commands", "crate::commands::", &listed_in("src/commands/mod.rs"));
     for folder in ["crates/process/src", "crates/cli/src", "crates/sidecar/src", "crates/relay/src"] {
         check(folder, "crate::", &listed_in(&format!("{folder}/lib.rs")));
     }
