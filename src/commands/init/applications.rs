@@ -8,6 +8,7 @@ use toml_edit::{DocumentMut, Item};
 
 use super::InitArguments;
 use super::acl::{self, Permissions};
+use super::compose;
 use super::directory::{Action, Directory, FileChange};
 use super::env_file::EnvFile;
 use super::files::{self, CONFIG_FILE, OPERATOR_FILE, REDIS_ADMIN_FILE, REDIS_CONFIG_FILE, REDIS_USERS_FILE};
@@ -38,6 +39,7 @@ impl ExistingDeployment {
             .collect();
         let sources = Sources { file: Some(directory.join(CONFIG_FILE)), environment, ..Sources::default() };
         let config = config::load(&sources)?.config;
+        compose::check_config_is_mounted(&directory)?;
         let text = directory.read(CONFIG_FILE)?.unwrap_or_default();
         // The parser's message would quote a line, which may hold a password.
         let document = text.parse().ok().context("failed to parse rsc.toml")?;

@@ -2,13 +2,13 @@
 
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, fchown};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, chown, fchown, symlink};
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use rsc_process::args::UsageError;
 use rsc_redis::text_input::{self, MAX_FILE_BYTES};
-use tempfile::NamedTempFile;
+use tempfile::{NamedTempFile, TempPath};
 
 /// A change of one file.
 pub(super) struct FileChange {
@@ -19,16 +19,31 @@ pub(super) struct FileChange {
 }
 
 pub(super) enum Action {
-    /// Writes a file that must not exist, with these Unix permissions.
+    /// Writes a file that must not exist, with these Unix permissions. By default, the caller owns it.
     Create {
         text: String,
         mode: u32,
+        owner: Option<Owner>,
+    },
+    /// Must come before the changes that write into the folder.
+    CreateFolder {
+        mode: u32,
+        owner: Owner,
+    },
+    CreateLink {
+        target: String,
     },
     /// Replaces the text, and keeps the owner and the permissions.
     Replace {
         text: String,
     },
     Delete,
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct Owner {
+    pub(super) uid: u32,
+    pub(super) gid: u32,
 }
 
 /// A deployment's directory, locked against other runs of `rsc init`.
@@ -69,19 +84,34 @@ impl Directory {
 
     /// Makes all changes or none. A running coordinator never sees half a file.
     pub(super) fn apply(&self, changes: &[FileChange]) -> anyhow::Result<()> {
+        let new_names =
+            changes.iter().filter(|change| !matches!(change.action, Action::Replace { .. } | Action::Delete));
+        let mut new_paths = new_names.map(|change| self.join(&change.name));
+        if let Some(path) = new_paths.find(|path| path.symlink_metadata().is_ok()) {
+            let message = format!("{} already exists; nothing was changed", path.display());
+            return Err(UsageError::new(message).into());
+        }
+        self.write(changes).inspect_err(|_| {
+            for change in changes {
+                if matches!(change.action, Action::CreateFolder { .. }) {
+                    let _ = fs::remove_dir(self.join(&change.name));
+                }
+            }
+        })
+    }
+
+    /// Makes all changes, or leaves only empty folders.
+    fn write(&self, changes: &[FileChange]) -> anyhow::Result<()> {
         let failure = |change: &FileChange| format!("failed to write {}", self.join(&change.name).display());
         let mut prepared = Vec::new();
         for change in changes {
-            let path = self.join(&change.name);
-            if matches!(change.action, Action::Create { .. }) && path.symlink_metadata().is_ok() {
-                let message = format!("{} already exists; nothing was changed", path.display());
-                return Err(UsageError::new(message).into());
-            }
-            prepared.push(Prepared::new(path, &change.action).with_context(|| failure(change))?);
+            let file =
+                Prepared::new(self.join(&change.name), &change.action).with_context(|| failure(change))?;
+            prepared.extend(file.map(|file| (change, file)));
         }
 
-        let mut done: Vec<(PathBuf, Option<NamedTempFile>)> = Vec::new();
-        for (change, Prepared { path, new, old }) in changes.iter().zip(prepared) {
+        let mut done: Vec<(PathBuf, Option<TempPath>)> = Vec::new();
+        for (change, Prepared { path, new, old }) in prepared {
             if let Err(error) = install(&path, new) {
                 for (path, old) in done {
                     // The caller needs the first error, not one from cleaning up.
@@ -98,40 +128,55 @@ impl Directory {
 /// Both versions of a file, ready to be renamed to `path`. `None` stands for no file.
 struct Prepared {
     path: PathBuf,
-    new: Option<NamedTempFile>,
-    old: Option<NamedTempFile>,
+    new: Option<TempPath>,
+    old: Option<TempPath>,
 }
 
 impl Prepared {
-    fn new(path: PathBuf, action: &Action) -> io::Result<Self> {
+    /// Returns `None` for a folder, which is created at once so that its files can be prepared.
+    fn new(path: PathBuf, action: &Action) -> io::Result<Option<Self>> {
         match action {
-            Action::Create { text, mode } => {
+            Action::Create { text, mode, owner } => {
                 let new = write_beside(&path, text.as_bytes())?;
                 new.as_file().set_permissions(Permissions::from_mode(*mode))?;
-                Ok(Prepared { path, new: Some(new), old: None })
+                if let Some(owner) = owner {
+                    fchown(&new, Some(owner.uid), Some(owner.gid))?;
+                }
+                Ok(Some(Prepared { path, new: Some(new.into_temp_path()), old: None }))
+            }
+            Action::CreateFolder { mode, owner } => {
+                fs::create_dir(&path)?;
+                fs::set_permissions(&path, Permissions::from_mode(*mode))?;
+                chown(&path, Some(owner.uid), Some(owner.gid))?;
+                Ok(None)
+            }
+            Action::CreateLink { target } => {
+                let parent = path.parent().unwrap_or(&path);
+                let new = tempfile::Builder::new().make_in(parent, |link| symlink(target, link))?;
+                Ok(Some(Prepared { path, new: Some(new.into_temp_path()), old: None }))
             }
             Action::Replace { text } => {
                 // A symbolic link stays in place.
                 let path = path.canonicalize()?;
                 let new = write_version(&path, text.as_bytes())?;
                 let old = write_version(&path, &fs::read(&path)?)?;
-                Ok(Prepared { path, new: Some(new), old: Some(old) })
+                Ok(Some(Prepared { path, new: Some(new), old: Some(old) }))
             }
             Action::Delete => {
                 let old = write_version(&path, &fs::read(&path)?)?;
-                Ok(Prepared { path, new: None, old: Some(old) })
+                Ok(Some(Prepared { path, new: None, old: Some(old) }))
             }
         }
     }
 }
 
 /// Writes a temporary file that has the owner and the permissions of `path`.
-fn write_version(path: &Path, bytes: &[u8]) -> io::Result<NamedTempFile> {
+fn write_version(path: &Path, bytes: &[u8]) -> io::Result<TempPath> {
     let original = path.metadata()?;
     let file = write_beside(path, bytes)?;
     fchown(&file, Some(original.uid()), Some(original.gid()))?;
     file.as_file().set_permissions(original.permissions())?;
-    Ok(file)
+    Ok(file.into_temp_path())
 }
 
 /// Writes a private temporary file in the directory of `path`.
@@ -142,9 +187,9 @@ fn write_beside(path: &Path, bytes: &[u8]) -> io::Result<NamedTempFile> {
     Ok(file)
 }
 
-fn install(path: &Path, version: Option<NamedTempFile>) -> io::Result<()> {
+fn install(path: &Path, version: Option<TempPath>) -> io::Result<()> {
     match version {
-        Some(file) => file.persist(path).map(drop).map_err(|failure| failure.error),
+        Some(file) => file.persist(path).map_err(|failure| failure.error),
         None => fs::remove_file(path),
     }
 }

@@ -10,6 +10,7 @@ use toml_edit::{Array, Table, value};
 
 use super::acl::{self, Permissions};
 use super::certificates;
+use super::compose;
 use super::directory::{Action, FileChange};
 use super::inputs::{self, Addresses, Application, Endpoint};
 use super::rights::Rights;
@@ -27,11 +28,11 @@ pub(super) const FIRST_APP_FILE: &str = "app.env";
 pub(super) const APP_PURPOSE: &str = "environment for the application";
 
 pub(super) fn private(name: &str, purpose: &'static str, text: String) -> FileChange {
-    FileChange { name: name.to_owned(), purpose, action: Action::Create { text, mode: 0o600 } }
+    FileChange { name: name.to_owned(), purpose, action: Action::Create { text, mode: 0o600, owner: None } }
 }
 
 fn public(name: &str, purpose: &'static str, text: String) -> FileChange {
-    FileChange { name: name.to_owned(), purpose, action: Action::Create { text, mode: 0o644 } }
+    FileChange { name: name.to_owned(), purpose, action: Action::Create { text, mode: 0o644, owner: None } }
 }
 
 pub(super) fn secret() -> String {
@@ -126,6 +127,9 @@ pub(super) fn generate(
             private("redis.key", "its private key", redis.key),
             public("redis-ca.crt", "its CA, for coordinators and applications", redis.ca),
         ]);
+    }
+    if compose::is_possible(addresses) {
+        files = compose::arrange(files, directory, &deployment_id, addresses);
     }
     Ok(files)
 }

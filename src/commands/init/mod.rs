@@ -3,6 +3,7 @@
 mod acl;
 mod applications;
 mod certificates;
+mod compose;
 mod directory;
 mod env_file;
 mod files;
@@ -23,10 +24,12 @@ use rsc_redis::{Setting, split_urls};
 use applications::ExistingDeployment;
 use directory::{Directory, FileChange};
 use inputs::{Addresses, Application};
+use rights::Rights;
 
 /// Set up a secured deployment, or add an application to one.
 ///
 /// In a new directory, writes the configuration, certificates and accounts, and connects to nothing.
+/// If all URLs name one host, it also writes a Compose file that runs Redis and the coordinators.
 /// Given three or more sentinels, it configures each, and a Redis server beside the first three.
 ///
 /// In a directory that has rsc.toml, adds an application with its own users, and writes NAME.env.
@@ -126,23 +129,56 @@ fn create(directory: &str, arguments: &InitArguments) -> anyhow::Result<Vec<Stri
         let exposure = "anyone on its network can read the messages and Redis passwords";
         lines.push(format!("\nnote: the connection to Redis is not encrypted; {exposure}"));
     }
-    let directory = &rsc_protocol::shell_quote(directory);
-    let start_redis = if addresses.sentinel_master.is_some() {
+    if addresses.sentinel_master.is_some() {
         lines.extend(sentinel::notes(&addresses).iter().map(|note| format!("\nnote: {note}")));
-        sentinel::start_commands(directory, &addresses).join("\n  ")
+    } else if !compose::is_possible(&addresses) {
+        lines.push(format!("\nnote: there is no {}, which needs {}", compose::FILE, compose::REQUIREMENTS));
+    }
+    let directory = &rsc_protocol::shell_quote(directory);
+    lines.extend(start_instructions(directory, &addresses));
+    lines.extend(create_instructions(directory, &application));
+    Ok(lines)
+}
+
+fn start_instructions(directory: &str, addresses: &Addresses) -> Vec<String> {
+    let mut lines = vec!["\nnext, start the servers:".to_owned()];
+    let start_redis = if compose::is_possible(addresses) {
+        lines.push(format!("  docker compose -f {directory}/{} up --detach --wait", compose::FILE));
+        lines.push("or, without containers:".to_owned());
+        let folder = format!("{directory}/{}", compose::REDIS_FOLDER);
+        format!("redis-server {folder}/redis.conf --dir {folder}")
+    } else if addresses.sentinel_master.is_some() {
+        sentinel::start_commands(directory, addresses).join("\n  ")
     } else {
         format!("redis-server {directory}/redis.conf --dir DATA_DIRECTORY")
     };
     lines.push(format!(
-        "\nnext:\n  \
-         {start_redis}\n    \
+        "  {start_redis}\n    \
          or, as the administrator of an existing Redis: redis-cli < {directory}/redis-users.txt\n  \
-         rsc serve --config {directory}/rsc.toml\n  \
-         set -a; . {directory}/operator.env; rsc health"
+         rsc serve --config {directory}/rsc.toml"
     ));
-    Ok(lines)
+    lines
 }
 
+/// Nothing runs these commands at a start, because they would replace a lost stream with an empty one.
+fn create_instructions(directory: &str, application: &Application) -> Vec<String> {
+    // A shell refuses the placeholders, so a pasted command cannot create a group that nobody reads.
+    let group = match &application.rights {
+        Rights::ConsumeAs(group) => group.as_str(),
+        Rights::Full | Rights::PublishOnly => "<GROUP>",
+    };
+    let mut lines = vec![
+        "\nthen create each stream, once:".to_owned(),
+        format!("  set -a; . {directory}/operator.env; set +a"),
+    ];
+    for stream in &application.streams {
+        lines.push(format!("  rsc create {} {group}", stream.replace('*', "<NAME>")));
+    }
+    lines
+}
+
+/// Lists the changes, without the files inside the folders.
 fn describe(changes: &[FileChange]) -> Vec<String> {
-    changes.iter().map(|change| format!("  {:<23} {}", change.name, change.purpose)).collect()
+    let listed = changes.iter().filter(|change| !change.name.contains('/'));
+    listed.map(|change| format!("  {:<23} {}", change.name, change.purpose)).collect()
 }

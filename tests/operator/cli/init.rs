@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, Permissions};
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::process::Command;
 
-use rsc_testkit::rsc_path;
+use rsc_testkit::{free_port, rsc_path};
 use tempfile::TempDir;
 
 /// Nothing listens on port 1.
@@ -33,6 +33,7 @@ impl Deployment {
     fn files(&self) -> BTreeMap<String, String> {
         let entries = fs::read_dir(self.0.path()).unwrap().map(Result::unwrap);
         entries
+            .filter(|entry| entry.path().is_file())
             .map(|entry| {
                 (entry.file_name().into_string().unwrap(), fs::read_to_string(entry.path()).unwrap())
             })
@@ -129,6 +130,88 @@ fn a_stream_whose_keys_include_another_applications_is_refused() {
     let error = deployment.init(2, "--stream mail --app world");
     assert!(error.contains("the application world would reach the messages of europe"), "{error}");
     deployment.init(1, "--stream mail --stream mail:eu --app world");
+}
+
+/// Returns the addresses of a Redis that does not run, and of two coordinators on the same host.
+fn one_host() -> String {
+    let coordinators = "https://localhost:8443,https://localhost:8444";
+    format!("--coordinator {coordinators} --redis-url rediss://127.0.0.1:{}", free_port())
+}
+
+/// `scripts/container-test` runs the file.
+#[test]
+fn containers_mount_only_their_own_files_and_own_them() {
+    let deployment = Deployment::new(&one_host());
+    deployment.init(1, "--stream mail");
+    let files = deployment.files();
+    let compose = &files["compose.yaml"];
+
+    let mut mounted = Vec::new();
+    for mount in compose.split("./").skip(1) {
+        let path = deployment.0.path().join(mount.split_once(':').unwrap().0);
+        if path.is_dir() {
+            mounted.extend(fs::read_dir(&path).unwrap().map(|entry| entry.unwrap().path()));
+        }
+        mounted.push(path);
+    }
+    mounted.sort();
+    let names = mounted.iter().map(|path| path.strip_prefix(deployment.0.path()).unwrap().to_str().unwrap());
+    let expected = [
+        "coordinator",
+        "coordinator/coordinator.crt",
+        "coordinator/coordinator.key",
+        "coordinator/redis-ca.crt",
+        "coordinator/rsc.toml",
+        "redis",
+        "redis/redis.conf",
+        "redis-ca.crt",
+        "redis.crt",
+        "redis.key",
+    ];
+    assert_eq!(names.collect::<Vec<_>>(), expected);
+    for path in &mounted {
+        let metadata = path.metadata().unwrap();
+        assert_ne!(metadata.uid(), 0, "{path:?}");
+        assert!(compose.contains(&format!("user: \"{}:{}\"", metadata.uid(), metadata.gid())), "{path:?}");
+    }
+
+    let read = |name: &str| fs::read_to_string(deployment.0.path().join(name)).unwrap();
+    assert!(read("coordinator/rsc.toml").contains("username = \"mail\""));
+    assert!(read("redis/redis.conf").contains(&deployment.redis_user("mail")));
+    for port in [8443, 8444] {
+        assert!(compose.contains(&format!("RSC_SERVER__LISTEN: \"127.0.0.1:{port}\"")), "{compose}");
+    }
+}
+
+#[test]
+fn a_change_that_would_miss_the_containers_is_refused() {
+    let deployment = Deployment::new(&one_host());
+    // As `sed -i` does.
+    let text = deployment.files().remove("rsc.toml").unwrap();
+    let config = deployment.0.path().join("rsc.toml");
+    fs::remove_file(&config).unwrap();
+    fs::write(&config, text).unwrap();
+
+    let error = deployment.init(2, "--app orders --remove");
+    assert!(error.contains("no longer a link to coordinator/rsc.toml"), "{error}");
+}
+
+#[test]
+fn only_servers_that_fit_on_one_host_get_a_compose_file() {
+    for (addresses, has_compose) in [
+        ("https://a:8443,https://a:8444 --redis-url redis://a", true),
+        ("https://a:8443 --redis-url rediss://managed", false),
+        ("https://a:8443,https://b:8444 --redis-url redis://a", false),
+        ("https://localhost:8443,https://127.0.0.1:8443 --redis-url redis://localhost", false),
+        ("https://a --redis-url redis://a", false),
+        ("https://a:8443 --redis-url redis://a --redis-mode cluster", false),
+    ] {
+        let deployment = Deployment(tempfile::tempdir().unwrap());
+        let report = deployment.init(0, &format!("--stream orders --coordinator {addresses}"));
+        assert_eq!(deployment.files().contains_key("compose.yaml"), has_compose, "{addresses}");
+        assert_eq!(report.contains("docker compose"), has_compose, "{report}");
+        assert!(report.ends_with("rsc create orders <GROUP>\n"), "{report}");
+    }
 }
 
 #[test]

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs the steps of docs/production.md on free ports, and checks the deployment that they leave.
+# Runs the steps of docs/production.md on free ports, without containers, and checks the deployment.
 # Usage: HOME=EMPTY_DIRECTORY production.sh REDIS_PORT FIRST_PORT SECOND_PORT STAGING_PORT
 # shellcheck disable=SC1090,SC2016 # The guide's commands write the files. Backticks are Markdown.
 set -eu
@@ -13,7 +13,7 @@ staging_port=$4
 # Runs the shell blocks under the heading that starts with $1, in the guide or the page $2.
 step() {
   local commands
-  commands=$(sed -nE "/^##+ $1[. ]/,/^##/p" "docs/${2:-production.md}" | sed -n '/^```sh$/,/^```$/p' |
+  commands=$(sed -nE "/^##+ $1([. ]|\$)/,/^##/p" "docs/${2:-production.md}" | sed -n '/^```sh$/,/^```$/p' |
     sed -e '/^```/d' -e "s/:6380/:$redis_port/" \
       -e "s/:8443/:$first_port/" -e "s/:8444/:$second_port/" -e "s/:9443/:$staging_port/")
   [ -n "$commands" ] || fail "step $1 has no commands"
@@ -81,18 +81,18 @@ export RSC_COORDINATION__INDEX_REFRESH_INTERVAL=1s
 step 1
 [ -z "$(find ~/rsc -type f ! -perm 600 ! -name '*.crt')" ] || fail "a secret is readable by others"
 [ -n "$(find ~/rsc -prune -perm 700)" ] || fail "others can read the files of Redis"
-before=$(cat ~/rsc/*)
+before=$(cat ~/rsc/*.*)
 expect 'already exists' step 1
-[ "$before" = "$(cat ~/rsc/*)" ] || fail "a second rsc init changed a file"
+[ "$before" = "$(cat ~/rsc/*.*)" ] || fail "a second rsc init changed a file"
 
-step 2
+step 'Start Redis' operations/setups.md
 redis_server=$!
 eventually PONG admin PING
 expect NOAUTH redis PING
 expect NOPERM redis_as ~/rsc/app.env HSET redis-stream:coord:probe field value
 admin ACL LOG RESET
 
-step 3 2>~/coordinators.log
+step 'Start the coordinators' operations/setups.md 2>~/coordinators.log
 second_coordinator=$!
 for port in "$first_port" "$second_port"; do
   eventually 'status 200' get "$port/readyz"
@@ -104,7 +104,7 @@ done
 expect '^ready' rsc config probe --config ~/rsc/rsc.toml
 expect 'not ready' rsc config probe --config ~/rsc/rsc.toml --listen 127.0.0.1:1
 
-expect 'error: 0, warning: 0, unknown: 0' step 4
+expect 'error: 0, warning: 0, unknown: 0' step 3
 expect 'is the default' as operator rsc retention order-events
 
 set -a; . ~/rsc/app.env; set +a
@@ -136,7 +136,7 @@ expect '^[1-9][0-9]*-[0-9]+$' admin XINFO STREAM order-events:9
 
 # One command adds an application to the running deployment.
 expect 'updated and saved' rsc init ~/rsc --stream mail
-[ -n "$(find ~/rsc/redis.conf -perm 600)" ] || fail "others can read the rewritten redis.conf"
+[ -n "$(find ~/rsc/redis/redis.conf -perm 600)" ] || fail "others can read the rewritten redis.conf"
 as operator rsc create mail send --shards 1
 expect_reloads 3
 as mail rsc produce mail --count 1
@@ -200,7 +200,7 @@ as operator rsc retention order-events --default --reason test --yes
 as orders-2 rsc produce order-events --count 60
 admin SHUTDOWN || true
 wait "$redis_server"
-step 2
+step 'Start Redis' operations/setups.md
 eventually '^60$' count_messages
 eventually '^[1-9][0-9]*$' admin HLEN 'redis-stream:coord:{order-events:billing}:metadata'
 expect '^0$' redis_as ~/rsc/mail.env XACK mail:0 send 1-1

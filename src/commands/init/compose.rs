@@ -1,0 +1,168 @@
+//! The Compose file of a deployment on one host (ADR 0016).
+//!
+//! `rsc init` replaces `rsc.toml` by renaming a new file, and Redis does that with `redis.conf`. A
+//! container sees a rename only in a mounted folder, and must not mount the one with all passwords.
+//! So each server has a folder, and the usual names of its files are links into it.
+
+use std::collections::BTreeSet;
+
+use anyhow::Context;
+use rsc_process::args::UsageError;
+use rustix::process::{getegid, geteuid};
+
+use super::directory::{Action, Directory, FileChange, Owner};
+use super::files::{self, CONFIG_FILE, REDIS_CONFIG_FILE};
+use super::inputs::{Addresses, Endpoint};
+use crate::config::RedisMode;
+
+pub(super) const FILE: &str = "compose.yaml";
+/// Describes what [`is_possible`] accepts.
+pub(super) const REQUIREMENTS: &str =
+    "a standalone Redis and all coordinators on one host, each with a port of its own above 1023";
+
+const COORDINATOR_FOLDER: &str = "coordinator";
+const COORDINATOR_FILES: [&str; 4] = [CONFIG_FILE, "coordinator.crt", "coordinator.key", "redis-ca.crt"];
+pub(super) const REDIS_FOLDER: &str = "redis";
+/// Redis mounts these one by one, at the paths that `redis.conf` names.
+const REDIS_TLS_FILES: [&str; 3] = ["redis.crt", "redis.key", "redis-ca.crt"];
+/// The user of `deploy/Dockerfile`.
+const IMAGE_USER: Owner = Owner { uid: 65532, gid: 65532 };
+const FIRST_UNPRIVILEGED_PORT: u16 = 1024;
+
+/// Returns whether unprivileged containers on one host can serve `addresses`.
+pub(super) fn is_possible(addresses: &Addresses) -> bool {
+    let servers: Vec<&Endpoint> = addresses.redis.iter().chain(&addresses.coordinators).collect();
+    let hosts: BTreeSet<String> = servers.iter().map(|server| server.server_name()).collect();
+    let ports: BTreeSet<u16> = servers.iter().map(|server| server.port).collect();
+    addresses.redis_mode == RedisMode::Standalone
+        && (hosts.len() == 1 || servers.iter().all(|server| server.is_loopback()))
+        && ports.len() == servers.len()
+        && ports.iter().all(|port| *port >= FIRST_UNPRIVILEGED_PORT)
+}
+
+/// Returns the files of a new deployment, arranged for the containers, and the Compose file.
+pub(super) fn arrange(
+    generated: Vec<FileChange>,
+    directory: &str,
+    deployment_id: &str,
+    addresses: &Addresses,
+) -> Vec<FileChange> {
+    let user = container_user();
+    let folder = |name: &str, purpose: &'static str, mode: u32| FileChange {
+        name: name.to_owned(),
+        purpose,
+        action: Action::CreateFolder { mode, owner: user },
+    };
+    let text = compose_file(directory, deployment_id, addresses, user);
+    let mut arranged = vec![
+        files::private(FILE, "runs Redis and the coordinators in containers", text),
+        // Applications read redis-ca.crt here.
+        folder(COORDINATOR_FOLDER, "folder with the files that the coordinators mount", 0o755),
+        folder(REDIS_FOLDER, "folder with the configuration and the data of Redis", 0o700),
+    ];
+    for mut file in generated {
+        let name = file.name.clone();
+        let folder = folder_of(&name);
+        let is_mounted = folder.is_some() || REDIS_TLS_FILES.contains(&name.as_str());
+        if is_mounted && let Action::Create { owner, .. } = &mut file.action {
+            *owner = Some(user);
+        }
+        if let Some(folder) = folder {
+            file.name = format!("{folder}/{name}");
+            let link = Action::CreateLink { target: file.name.clone() };
+            arranged.push(FileChange { name, purpose: file.purpose, action: link });
+        }
+        arranged.push(file);
+    }
+    arranged
+}
+
+fn folder_of(file: &str) -> Option<&'static str> {
+    if file == REDIS_CONFIG_FILE {
+        Some(REDIS_FOLDER)
+    } else {
+        COORDINATOR_FILES.contains(&file).then_some(COORDINATOR_FOLDER)
+    }
+}
+
+/// Returns the caller, who can then edit the containers' files. No container runs as root.
+fn container_user() -> Owner {
+    if geteuid().is_root() { IMAGE_USER } else { Owner { uid: geteuid().as_raw(), gid: getegid().as_raw() } }
+}
+
+fn compose_file(directory: &str, deployment_id: &str, addresses: &Addresses, user: Owner) -> String {
+    let Owner { uid, gid } = user;
+    let version = env!("CARGO_PKG_VERSION");
+    let mut text = format!(
+        r#"# Starts the servers, or applies a change of this file: docker compose up --detach --wait
+# After editing {COORDINATOR_FOLDER}/{CONFIG_FILE} or {REDIS_FOLDER}/{REDIS_CONFIG_FILE}: docker compose restart SERVICE
+name: rsc-{deployment_id}
+
+x-server: &server
+  # The servers have the addresses that their certificates name, also for each other.
+  network_mode: host
+  # The owner of the mounted files.
+  user: "{uid}:{gid}"
+  read_only: true
+  cap_drop: [ALL]
+  security_opt: ["no-new-privileges:true"]
+  restart: unless-stopped
+  stop_grace_period: 30s
+
+x-coordinator: &coordinator
+  <<: *server
+  image: redis-stream-coordinator:{version}
+  # Build or load the image first, because no registry has it.
+  pull_policy: never
+  volumes: ["./{COORDINATOR_FOLDER}:/etc/rsc:ro"]
+  depends_on: [redis]
+
+services:
+  redis:
+    <<: *server
+    image: docker.io/library/redis:8
+    # The image's own entry point adds modules, which rsc does not need.
+    entrypoint: [redis-server, /data/{REDIS_CONFIG_FILE}, --dir, /data]
+    volumes:
+      - ./{REDIS_FOLDER}:/data
+"#
+    );
+    if addresses.has_redis_tls() {
+        text.extend(REDIS_TLS_FILES.map(|name| format!("      - ./{name}:{directory}/{name}:ro\n")));
+    }
+    for (number, coordinator) in (1..).zip(&addresses.coordinators) {
+        text += &coordinator_service(number, &coordinator.listen_address());
+    }
+    text
+}
+
+/// Sets the address with a variable, because the image's health check cannot see a flag.
+fn coordinator_service(number: u32, listen: &str) -> String {
+    format!(
+        r#"
+  coordinator-{number}:
+    <<: *coordinator
+    environment:
+      RSC_SERVER__LISTEN: "{listen}"
+"#
+    )
+}
+
+/// Fails if a change of `rsc.toml` would not reach the containers, which would keep a removed user.
+///
+/// `sed -i`, for example, replaces the link with a file.
+pub(super) fn check_config_is_mounted(directory: &Directory) -> anyhow::Result<()> {
+    let Ok(mounted) = directory.join(COORDINATOR_FOLDER).join(CONFIG_FILE).canonicalize() else {
+        return Ok(());
+    };
+    let config = directory.join(CONFIG_FILE).canonicalize().context("failed to read rsc.toml")?;
+    if config == mounted {
+        return Ok(());
+    }
+    let target = format!("{COORDINATOR_FOLDER}/{CONFIG_FILE}");
+    Err(UsageError::new(format!(
+        "{CONFIG_FILE} is no longer a link to {target}, which {FILE} mounts; copy your edits there and run \
+         ln -sf {target} {CONFIG_FILE}, or delete {target} if you do not use Compose"
+    ))
+    .into())
+}
