@@ -43,7 +43,8 @@ USER 65532:65532
 ENV RSC_CONFIG=/etc/rsc/rsc.toml
 # The ports of the image's own rsc.toml, and of the production guide.
 EXPOSE 8080 8443
-HEALTHCHECK --interval=10s --timeout=6s --start-period=10s --retries=3 \
+# Swarm restarts an unhealthy container, which would only move an overload to the next coordinator.
+HEALTHCHECK --interval=10s --timeout=6s --start-period=10s --retries=12 \
   CMD ["/usr/local/bin/rsc", "config", "probe"]
 ENTRYPOINT ["/usr/local/bin/rsc"]
 CMD ["serve"]

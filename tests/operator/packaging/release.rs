@@ -132,3 +132,18 @@ fn systemd_stop_timeout_covers_shutdown() {
     };
     assert!(seconds(&unit, "TimeoutStopSec=") >= seconds(&config, "shutdown-timeout = ") + 5);
 }
+
+#[test]
+fn image_tolerates_an_overload_as_long_as_the_chart() {
+    let number_after = |text: &str, key: &str| -> u32 {
+        let (_, rest) = text.split_once(key).unwrap();
+        rest.split(|character: char| !character.is_ascii_digit()).next().unwrap().parse().unwrap()
+    };
+    let image = read("deploy/Dockerfile");
+    let chart = read("deploy/helm/rsc/templates/deployment.yaml");
+    let (_, probe) = chart.split_once("livenessProbe:").unwrap();
+    assert_eq!(
+        number_after(&image, "--interval=") * number_after(&image, "--retries="),
+        number_after(probe, "periodSeconds: ") * number_after(probe, "failureThreshold: "),
+    );
+}
