@@ -4,6 +4,7 @@ use std::fs;
 
 use anyhow::Context;
 use rsc_process::args::UsageError;
+use rsc_protocol::keys::Keys;
 use toml_edit::{DocumentMut, Item};
 
 use super::InitArguments;
@@ -253,6 +254,8 @@ impl ExistingDeployment {
         let servers = runtime.block_on(self.connect());
         if let Ok(servers) = &servers {
             servers.check(change)?;
+            let keys = Keys::new(self.config.store.key_prefix.as_str()).context("store.key-prefix")?;
+            runtime.block_on(servers.check_no_leak(change, &keys))?;
         }
         self.directory.apply(&changes)?;
 

@@ -1,5 +1,6 @@
 //! Adds or removes an application's Redis user, in the generated files and on the running servers.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::Context;
@@ -7,7 +8,7 @@ use rsc_process::args::UsageError;
 use rsc_protocol::keys::Keys;
 use rsc_store::{NodeRole, RedisAdmin, RedisNode, StoreError};
 
-use super::acl::Permissions;
+use super::acl::{self, Permissions};
 use crate::config::{Config, RedisMode};
 use crate::server::bootstrap;
 
@@ -153,6 +154,28 @@ impl Servers {
         self.users.iter().try_for_each(|(node, users)| {
             change.check(users.as_deref().unwrap_or_default(), CONFIG_KEYWORD, &node.address)
         })
+    }
+
+    /// Rejects a new user who would reach an existing stream that it does not name.
+    ///
+    /// Such a stream may belong to no application, so `rsc.toml` does not show it.
+    pub(super) async fn check_no_leak(&self, change: &UserChange, keys: &Keys) -> anyhow::Result<()> {
+        let UserChange::Add(user) = change else { return Ok(()) };
+        // No server will get the user, and the report says so.
+        if self.users.iter().all(|(_, users)| users.is_err()) {
+            return Ok(());
+        }
+        let key = keys.streams();
+        let reply = self.admin.send_by_key(&key, redis::cmd("HGETALL").arg(&key)).await;
+        let reply = reply.context("failed to list the existing streams; nothing was changed")?;
+        let settings: BTreeMap<String, redis::Value> = redis::from_redis_value(reply)?;
+        let existing: Vec<String> = settings.into_keys().collect();
+        let Some((outer, inner)) = acl::find_leak(&user.streams, &existing) else { return Ok(()) };
+        Err(UsageError::new(format!(
+            "the existing stream {inner} shares Redis keys with {outer}, so the application would reach \
+             its messages; choose another name, or give the application both streams"
+        ))
+        .into())
     }
 
     /// Applies the change to every server.

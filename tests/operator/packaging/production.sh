@@ -180,6 +180,9 @@ expect NOPERM redis_as ~/staging/app.env SELECT 2
 expect 'updated and saved' rsc init ~/staging --stream mail
 expect '^OK' redis_as ~/staging/mail.env SELECT 1
 expect 'updated and saved' rsc init ~/staging --app mail --remove
+# No application owns this stream.
+as ../staging/operator rsc create mail:eu send --shards 1
+expect 'existing stream mail:eu shares Redis keys' rsc init ~/staging --stream mail
 as ../staging/operator rsc delete-stream order-events --delete-data --force --reason test --yes
 expect '^0$' admin -n 1 EXISTS order-events:0
 publish_and_drain 10
