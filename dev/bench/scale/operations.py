@@ -8,7 +8,7 @@ from functools import partial
 from typing import NamedTuple
 
 from cases import DEAD_LETTERS, create_groups, create_orders
-from deployment import Deployment, Failure
+from deployment import Deployment
 from members import GROUP, Member, Members
 
 MONITORED = f"monitoring/{GROUP}"
@@ -118,13 +118,7 @@ DIMENSIONS: dict[str, tuple[Callable[[Deployment, int], None], int]] = {
 
 def poll_overview(deployment: Deployment) -> None:
     deployment.request("GET", "monitoring/health")
-    try:
-        deployment.request("GET", "monitoring/groups?top=250")
-    except Failure:
-        # The console of 0.10 reads every page.
-        page = deployment.request("GET", "monitoring/groups?limit=1000")
-        while "next" in page:
-            page = deployment.request("GET", f"monitoring/groups?limit=1000&after={page['next']}")
+    deployment.request("GET", "monitoring/groups?top=250")
 
 
 def poll_group(deployment: Deployment) -> None:

@@ -166,22 +166,16 @@ fn bytes_sent(redis: &RedisServer) -> u64 {
 }
 
 #[tokio::test]
-async fn creation_sees_the_groups_of_0_10_without_reading_the_whole_index() {
+async fn creation_sees_the_groups_of_a_peer_without_reading_the_whole_index() {
     let redis = RedisServer::start();
     let (daemon, peer) = (start_quiet(&redis, "30s"), start_quiet(&redis, "30s"));
     let (api, peer) = (daemon.api(), peer.api());
     create_group(&api, "first/groups/a").await;
     Stream::create(&peer, "orders", 3, &["a"]).await;
-    // A stream whose shards exist gets no settings, which would name its groups.
-    redis.exec(&["XADD", "adopted:0", "*", "n", "1"]);
-    Stream::create(&peer, "adopted", 5, &["a"]).await;
-    // 0.10 does not maintain the index of a stream.
-    redis.exec(&["DEL", "redis-stream:coord:{orders}:index", "redis-stream:coord:{adopted}:index"]);
     enlarge_index(&redis);
 
     let before = bytes_sent(&redis);
     assert_eq!(create_group(&api, "orders/groups/b").await, 3);
-    assert_eq!(create_group(&api, "adopted/groups/b").await, 5);
     create_group(&api, "new/groups/a").await;
     create_group(&api, "new/groups/b").await;
     // The second actor of a stream starts a comparison of its groups, for which a creation waits.
@@ -198,8 +192,6 @@ async fn creation_sees_a_group_that_has_just_been_restored() {
     let source = RedisServer::start();
     let source_daemon = start_quiet(&source, "30s");
     Stream::create(&source_daemon.api(), "orders", 3, &["a"]).await;
-    // Neither settings nor shards will show the restored group.
-    source.remove_retention();
     let directory = tempfile::tempdir().unwrap();
     let backup = directory.path().join("backup.jsonl");
     Tool::on(&source).run(&["backup", backup.to_str().unwrap()]).await.expect_success();
@@ -220,7 +212,7 @@ async fn creation_copes_with_a_stale_or_damaged_stream_index() {
     let redis = RedisServer::start();
     let daemon = start_quiet(&redis, "30s");
     let api = daemon.api();
-    redis.exec(&["SADD", STREAM_INDEX, "deleted-by-0.10"]);
+    redis.exec(&["SADD", STREAM_INDEX, "deleted"]);
     Stream::create(&api, "orders", 3, &["a"]).await;
     assert_eq!(redis.query::<Vec<String>>(&["SMEMBERS", STREAM_INDEX]), ["a"]);
 

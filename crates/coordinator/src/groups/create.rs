@@ -31,7 +31,7 @@ use super::{GroupAdmin, default_retention, durability, former_count, isolation, 
 use crate::admin::validate::check_request;
 use crate::health::blocked;
 use crate::metrics;
-use crate::stream::groups::candidates_for_creation;
+use crate::stream::groups::known_candidates;
 use crate::stream::stream_lock::{self, MutexKeepAlive};
 use crate::stream::{absent_groups, layouts};
 
@@ -495,7 +495,7 @@ async fn provision_all(storage: &Storage, reservations: &[Reservation], others: 
 async fn existing_groups(catalog: &Catalog, plan: &CreatePlan) -> Result<Vec<Group>> {
     let mut existing: Vec<Group> = Vec::new();
     let failed = |error| CoordinatorError::store_logged(&error, "read a stream's groups", &plan.prefix);
-    for candidates in candidates_for_creation(catalog, &plan.prefix).await.map_err(failed)? {
+    for candidates in known_candidates(catalog, &plan.prefix).await.map_err(failed)? {
         let is_requested = candidates.iter().any(|group| plan.groups.contains(group));
         let entry = resolve(&catalog.storage, candidates).await.map_err(failed)?;
         report_progress();

@@ -1,14 +1,14 @@
 //! Finds and loads the groups of a stream.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::HashSet;
 
 use rsc_actors::error::{CoordinatorError, Result};
 use rsc_actors::storage::catalog::{Catalog, Presence};
 use rsc_actors::storage::index::resolve;
-use rsc_group_core::{Group, ShardSet};
+use rsc_group_core::Group;
 use rsc_protocol::keys::{Keys, candidates};
 use rsc_protocol::{GroupKey, StoreRevision};
-use rsc_store::{CounterOptions, StoreError, report_progress};
+use rsc_store::{StoreError, report_progress};
 
 /// Returns the [`candidates`] of every metadata key that may belong to the stream, including groups
 /// that have a local actor but are missing from the index.
@@ -25,9 +25,12 @@ pub(crate) async fn candidates_for_stream(
 
 /// Like [`candidates_for_stream`], at a cost that does not depend on other streams (ADR 0032).
 ///
-/// The last copy of the index has the older groups, and the stream's own index those added since. It can
-/// lack a group that 0.10 has added since.
-async fn known_candidates(catalog: &Catalog, prefix: &str) -> Result<Vec<Vec<GroupKey>>, StoreError> {
+/// The last copy of the index has the older groups, and the stream's own index those added since. A stream
+/// from before 0.11 has no index of its own, so the copy is read first if there is none.
+pub(crate) async fn known_candidates(
+    catalog: &Catalog,
+    prefix: &str,
+) -> Result<Vec<Vec<GroupKey>>, StoreError> {
     let (copy, added) = tokio::join!(catalog.index.last(), catalog.storage.store.stream_index(prefix));
     report_progress();
     let added = match added {
@@ -38,40 +41,6 @@ async fn known_candidates(catalog: &Catalog, prefix: &str) -> Result<Vec<Vec<Gro
     let mut keys = candidates_in(catalog, added.iter().map(sharing_key_of).collect(), prefix);
     add_indexed(catalog, &mut keys, copy?.candidates_of(prefix)).await?;
     Ok(keys)
-}
-
-/// Like [`known_candidates`], with the groups that 0.10 has created. The caller must hold the stream mutex.
-pub(crate) async fn candidates_for_creation(
-    catalog: &Catalog,
-    prefix: &str,
-) -> Result<Vec<Vec<GroupKey>>, StoreError> {
-    let (known, names) = tokio::join!(known_candidates(catalog, prefix), names_in_stream(catalog, prefix));
-    let mut keys = known?;
-    let Some(names) = names else { return candidates_for_stream(catalog, prefix).await };
-    let named = names.into_iter().filter_map(|name| GroupKey::new(prefix, name).ok());
-    let named: Vec<Vec<GroupKey>> = named.map(|group| sharing_key_of(&group)).collect();
-    add_indexed(catalog, &mut keys, named).await?;
-    Ok(keys)
-}
-
-/// Returns the group names in the stream's settings and on its first shard, which every release writes.
-///
-/// Returns `None` if only the index can tell.
-async fn names_in_stream(catalog: &Catalog, prefix: &str) -> Option<BTreeSet<String>> {
-    let store = &catalog.storage.store;
-    let Some(messages) = store.message_store() else { return Some(BTreeSet::new()) };
-    let first_shard = ShardSet::from(0..1);
-    let (settings, counters) = tokio::join!(
-        store.stream_settings(prefix),
-        messages.shard_counters(prefix, &first_shard, CounterOptions::default())
-    );
-    let settings = settings.ok()?.unwrap_or_default();
-    // A restore writes a window without the names, and the shards may be lost.
-    if settings.retention_window_ms.is_some() && settings.groups.is_empty() {
-        return None;
-    }
-    let on_first_shard = counters.ok()?.into_values().flat_map(|shard| shard.groups.into_keys());
-    Some(on_first_shard.chain(settings.groups).collect())
 }
 
 /// Returns the [`candidates`] of a group's metadata key, which do not depend on the key prefix.
@@ -120,8 +89,7 @@ pub(crate) async fn load_stream_groups(catalog: &Catalog, prefix: &str) -> Resul
     load_candidates(catalog, prefix, keys).await
 }
 
-/// Like [`load_stream_groups`] without reading the whole index, so it can lack a group that 0.10 has just
-/// created.
+/// Like [`load_stream_groups`] without reading the whole index.
 pub(crate) async fn load_known_groups(catalog: &Catalog, prefix: &str) -> Result<Vec<Group>> {
     let keys = known_candidates(catalog, prefix).await.map_err(failed(prefix))?;
     load_candidates(catalog, prefix, keys).await

@@ -179,7 +179,7 @@ pub trait GroupIndex: Send + Sync + 'static {
 
     /// Returns the groups of one stream that [`Self::index_add`] has added and that are still in the index.
     ///
-    /// The cost does not depend on other streams. The result can lack the entries that 0.10 has added.
+    /// The cost does not depend on other streams. The result lacks groups from before 0.11.
     async fn stream_index(&self, stream_prefix: &str) -> Result<Vec<GroupKey>, StoreError>;
 
     /// Returns whether the group is in the index.

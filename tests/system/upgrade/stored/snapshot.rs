@@ -5,8 +5,8 @@ use std::fs;
 use std::ops::Range;
 use std::path::Path;
 
-use rsc_protocol::GroupKey;
 use rsc_protocol::streams::DeadLetterList;
+use rsc_protocol::{ErrorCode, GroupKey};
 use rsc_testkit::{Api, ChildGuard, Cli, RedisServer, Stream, rsc_path, wait_until};
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -82,6 +82,12 @@ fn check_stream_index(redis: &RedisServer, release: &Path) {
     let expected: &[&str] = if has_index { &["billing", "mail"] } else { &[] };
     let names: BTreeSet<String> = redis.query(&["SMEMBERS", "redis-stream:coord:{orders}:index"]);
     assert_eq!(Vec::from_iter(names), expected);
+}
+
+/// Checks that a creation finds the stream's stored group, with or without an index of the stream.
+async fn check_creation(api: &Api) {
+    let request = json!({"consumerGroups": ["late"], "requestedBy": "test"});
+    api.post("/coord/v1/streams/clicks", &request).await.expect_error(ErrorCode::StreamPrefixAlreadyExists);
 }
 
 async fn check_audit_log(cli: &Cli) {
@@ -202,6 +208,8 @@ async fn snapshot_of_every_release_opens_whole_and_its_work_goes_on() {
 
         let (daemon, cli) = start_coordinator(&redis);
         let api = daemon.api();
+        // As the first request, it cannot rely on anything that another one has loaded.
+        check_creation(&api).await;
         check_retention_and_history(&cli).await;
         check_deleted_group(&cli, &redis).await;
         check_audit_log(&cli).await;
