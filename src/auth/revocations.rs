@@ -12,8 +12,6 @@ use serde::{Deserialize, Serialize};
 const MAX_TOKENS_PER_USER: usize = 256;
 
 /// Tells one token of a user from the others. Older tokens sort first.
-///
-/// Version 0.10 gives its tokens no ID. Two of them with the same times are the same token.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct TokenIdentity {

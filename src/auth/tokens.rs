@@ -34,8 +34,7 @@ pub(crate) struct Claims {
     pub(crate) exp: u64,
     /// Fingerprint of the user's password at issue time.
     pub(crate) cred: String,
-    /// A random ID. The tokens of version 0.10 have none.
-    #[serde(default)]
+    /// A random ID, by which a logout revokes the token.
     pub(crate) jti: String,
 }
 
@@ -215,7 +214,7 @@ mod tests {
         let tokens = TokenCodec::new(SECRET, Duration::from_secs(60)).unwrap();
         let (token, _) = tokens.issue("anna", "c", 0).unwrap();
         let head = r#"{"alg":"HS256","typ":"JWT"}"#;
-        let good = r#"{"sub":"a","iat":1,"exp":99999999999,"cred":"c"}"#;
+        let good = r#"{"sub":"a","iat":1,"exp":99999999999,"cred":"c","jti":"i"}"#;
         assert!(tokens.verify(&token_of(head, good, SECRET)).is_ok());
         let parts: Vec<_> = token.split('.').collect();
         for invalid in [
@@ -228,13 +227,14 @@ mod tests {
             token_of(r#"{"alg":"HS512"}"#, good, SECRET),
             token_of(r#"{"alg":"RS256"}"#, good, SECRET),
             token_of(head, good, b"wrong"),
-            token_of(head, r#"{"sub":"a","iat":1,"cred":"c"}"#, SECRET),
-            token_of(head, r#"{"iat":1,"exp":99999999999,"cred":"c"}"#, SECRET),
-            token_of(head, r#"{"sub":"a","iat":1,"exp":"soon","cred":"c"}"#, SECRET),
+            token_of(head, r#"{"sub":"a","iat":1,"cred":"c","jti":"i"}"#, SECRET),
+            token_of(head, r#"{"iat":1,"exp":99999999999,"cred":"c","jti":"i"}"#, SECRET),
+            token_of(head, r#"{"sub":"a","iat":1,"exp":99999999999,"cred":"c"}"#, SECRET),
+            token_of(head, r#"{"sub":"a","iat":1,"exp":"soon","cred":"c","jti":"i"}"#, SECRET),
         ] {
             assert_eq!(tokens.verify(&invalid), Err(TokenError::Invalid), "{invalid}");
         }
-        let expired = token_of(head, r#"{"sub":"a","iat":1,"exp":2,"cred":"c"}"#, SECRET);
+        let expired = token_of(head, r#"{"sub":"a","iat":1,"exp":2,"cred":"c","jti":"i"}"#, SECRET);
         assert_eq!(tokens.verify(&expired), Err(TokenError::Expired));
         assert!(tokens.verify_signature(&expired).is_ok());
     }
@@ -244,7 +244,7 @@ mod tests {
         let tokens = TokenCodec::new(SECRET, Duration::from_secs(60)).unwrap();
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap().as_secs();
         let expiring_at = |at: u64| {
-            let claims = format!(r#"{{"sub":"a","iat":1,"exp":{at},"cred":"c"}}"#);
+            let claims = format!(r#"{{"sub":"a","iat":1,"exp":{at},"cred":"c","jti":"i"}}"#);
             tokens.verify(&token_of(r#"{"alg":"HS256"}"#, &claims, SECRET))
         };
         assert_eq!(expiring_at(now).map(|_| ()), Err(TokenError::Expired));

@@ -2,13 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-use base64::Engine;
-use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use reqwest::{Method, StatusCode};
-use ring::hmac;
 use rsc_protocol::ErrorCode;
 use rsc_testkit::{Daemon, DaemonBuilder, RawConnection, RedisServer, Response, wait_until};
-use serde_json::{Value, json};
+use serde_json::json;
 
 const KEY: &str = "redis-stream:coord:revoked-tokens";
 const SECRET: &str = "0123456789abcdef0123456789abcdef";
@@ -103,27 +100,6 @@ async fn list_ends_with_its_last_token() {
     log_out(&daemon, &log_in(&daemon).await).await.success();
     assert!(redis.exists(KEY));
     wait_until("the list is removed", async || !redis.exists(KEY)).await;
-}
-
-/// Signs the claims of `token` again without their ID, as version 0.10 issues them.
-fn without_id(token: &str) -> String {
-    let parts: Vec<&str> = token.split('.').collect();
-    let mut claims: Value = serde_json::from_slice(&URL_SAFE_NO_PAD.decode(parts[1]).unwrap()).unwrap();
-    claims.as_object_mut().unwrap().remove("jti").unwrap();
-    let signed = format!("{}.{}", parts[0], URL_SAFE_NO_PAD.encode(claims.to_string()));
-    let signature = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, SECRET.as_bytes()), signed.as_bytes());
-    format!("{signed}.{}", URL_SAFE_NO_PAD.encode(signature))
-}
-
-#[tokio::test]
-async fn token_without_an_id_works_until_its_logout() {
-    let daemon = with_users(Daemon::memory()).start();
-    let new = log_in(&daemon).await;
-    let old = without_id(&new);
-    assert_eq!(status_with(&daemon, &old).await, 200);
-    log_out(&daemon, &old).await.success();
-    assert_eq!(status_with(&daemon, &old).await, 401);
-    assert_eq!(status_with(&daemon, &new).await, 200);
 }
 
 #[tokio::test]
