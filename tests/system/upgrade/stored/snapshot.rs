@@ -84,12 +84,6 @@ fn check_stream_index(redis: &RedisServer, release: &Path) {
     assert_eq!(Vec::from_iter(names), expected);
 }
 
-/// Checks that a creation finds the stream's stored group, with or without an index of the stream.
-async fn check_creation(api: &Api) {
-    let request = json!({"consumerGroups": ["late"], "requestedBy": "test"});
-    api.post("/coord/v1/streams/clicks", &request).await.expect_error(ErrorCode::StreamPrefixAlreadyExists);
-}
-
 async fn check_audit_log(cli: &Cli) {
     let audit = run(cli, "audit --limit 1000").await;
     let summaries = |list: &Value| -> Vec<Value> {
@@ -208,8 +202,6 @@ async fn snapshot_of_every_release_opens_whole_and_its_work_goes_on() {
 
         let (daemon, cli) = start_coordinator(&redis);
         let api = daemon.api();
-        // As the first request, it cannot rely on anything that another one has loaded.
-        check_creation(&api).await;
         check_retention_and_history(&cli).await;
         check_deleted_group(&cli, &redis).await;
         check_audit_log(&cli).await;
@@ -224,5 +216,17 @@ async fn snapshot_of_every_release_opens_whole_and_its_work_goes_on() {
             finish_jobs(&cli, &redis),
             finish_operations(&cli, &redis),
         );
+    }
+}
+
+/// Releases before 0.11 have stored no index of the stream.
+#[tokio::test]
+async fn creation_as_the_first_request_finds_the_stored_groups() {
+    for release in releases() {
+        let (redis, _directory) = load_snapshot(&release);
+        let (daemon, _cli) = start_coordinator(&redis);
+        let request = json!({"consumerGroups": ["late"], "requestedBy": "test"});
+        let created = daemon.api().post("/coord/v1/streams/clicks", &request).await;
+        created.expect_error(ErrorCode::StreamPrefixAlreadyExists);
     }
 }
