@@ -12,7 +12,7 @@ use figment::value::{Dict, Map, Value};
 use figment::{Figment, Metadata, Profile, Provider};
 use rsc_client::NameStyle;
 use rsc_client::connection::{Caller, CallerKind, Connection, ConnectionOptions, RedisOptions, Variables};
-use rsc_redis::text_input::{self, MAX_FILE_BYTES};
+use rsc_io::text_input::{self, MAX_FILE_BYTES};
 use rsc_redis::{Setting, split_urls};
 
 use super::error::{Origin, one_line};

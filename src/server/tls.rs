@@ -105,7 +105,7 @@ impl ResolvesServerCert for Certificate {
 impl Files {
     fn read(certificate: &Path, key: &Path) -> Result<Self, CertificateError> {
         let read = |setting, path: &Path| {
-            rsc_redis::text_input::read_pem_file(path).map_err(|source| CertificateError::Read {
+            rsc_io::text_input::read_pem_file(path).map_err(|source| CertificateError::Read {
                 setting,
                 path: path.to_owned(),
                 source,

@@ -8,7 +8,7 @@ use std::{fmt, io};
 
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use reqwest::{ClientBuilder, Response};
-use rsc_redis::dns::{self, LookupError};
+use rsc_io::dns::{self, LookupError};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use thiserror::Error;

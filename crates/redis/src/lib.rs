@@ -4,17 +4,15 @@
 //! The client routes by key and reconnects automatically. It never resends a command that may have
 //! run, and classifies every failure as a [`CommandError`].
 //!
-//! Each module imports only from those before it: `dns`, `slot`, `text_input`, `error`, `values`, `config`,
-//! `connection`, `topology`, `client`, `deployment`.
+//! Each module imports only from those before it: `slot`, `error`, `values`, `config`, `connection`,
+//! `topology`, `client`, `deployment`.
 
 mod client;
 mod config;
 mod connection;
 mod deployment;
-pub mod dns;
 mod error;
 mod slot;
-pub mod text_input;
 mod topology;
 mod values;
 

@@ -97,8 +97,7 @@ impl Roots {
 }
 
 fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
-    rsc_redis::text_input::read_pem_file(path)
-        .map_err(|error| TlsError::Read { path: path.to_owned(), error })
+    rsc_io::text_input::read_pem_file(path).map_err(|error| TlsError::Read { path: path.to_owned(), error })
 }
 
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {

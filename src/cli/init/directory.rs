@@ -6,8 +6,8 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
+use rsc_io::text_input::{self, MAX_FILE_BYTES};
 use rsc_process::args::UsageError;
-use rsc_redis::text_input::{self, MAX_FILE_BYTES};
 use tempfile::NamedTempFile;
 
 /// A change of one file.

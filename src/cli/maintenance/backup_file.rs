@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 
 use rsc_group_core::{RawFields, Tombstone};
+use rsc_io::text_input;
 use rsc_protocol::monitoring::{EntryId, FieldText};
 use rsc_protocol::{Timestamp, pluralize};
-use rsc_redis::text_input;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 

@@ -4,8 +4,8 @@ use std::io::{BufRead, IsTerminal, Write};
 use std::process::ExitCode;
 
 use anyhow::{Context, bail};
+use rsc_io::text_input;
 use rsc_process::stdio;
-use rsc_redis::text_input;
 
 use crate::auth::passwords;
 

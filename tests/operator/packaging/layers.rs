@@ -77,7 +77,7 @@ fn check_independent(folder: &str, names: &[&str]) {
 #[test]
 fn cores_depend_on_no_crate_that_does_io() {
     for core in ["consumer-core", "group-core"] {
-        check_independent(core, &["tokio", "redis", "rsc-redis", "parking_lot"]);
+        check_independent(core, &["tokio", "redis", "rsc-io", "rsc-redis", "parking_lot"]);
     }
 }
 
@@ -89,6 +89,7 @@ fn commands_depend_neither_on_each_other_nor_on_the_server() {
             &["rsc-cli", "rsc-sidecar", "rsc-relay", "rsc-coordinator", "rsc-actors", "rsc-store"],
         );
     }
+    check_independent("cli", &["rsc-redis"]);
 }
 
 #[test]

@@ -3,8 +3,8 @@
 use std::io::{self, BufRead, IsTerminal, Write};
 
 use rsc_client::connection::PASSWORD_VARIABLE;
+use rsc_io::text_input::{self, MAX_SECRET_BYTES};
 use rsc_protocol::auth::LoginRequest;
-use rsc_redis::text_input::{self, MAX_SECRET_BYTES};
 use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcsetattr};
 
 use super::error::{CommandError, CommandResult};

@@ -4,9 +4,9 @@ use std::io;
 use std::sync::Arc;
 
 use anyhow::Context;
+use rsc_io::text_input::{self, Line};
 use rsc_process::client::delivery_log::now_us;
 use rsc_protocol::{envelope, first_chars};
-use rsc_redis::text_input::{self, Line};
 use serde::de::IgnoredAny;
 use thiserror::Error;
 use tokio::runtime::Handle;

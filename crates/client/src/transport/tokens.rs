@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Shared};
 use parking_lot::Mutex;
-use rsc_redis::text_input::{self, MAX_SECRET_BYTES};
+use rsc_io::text_input::{self, MAX_SECRET_BYTES};
 use tokio::sync::oneshot;
 
 use crate::clock::Clock;

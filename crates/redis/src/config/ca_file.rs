@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use rsc_io::text_input;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio_rustls::rustls::client::WebPkiServerVerifier;
@@ -15,7 +16,6 @@ use tokio_rustls::rustls::client::danger::{HandshakeSignatureValid, ServerCertVe
 use tokio_rustls::rustls::{self, DigitallySignedStruct, RootCertStore, SignatureScheme};
 
 use crate::error::TlsError;
-use crate::text_input;
 
 /// A verifier that trusts the CAs that a PEM file had when it was last valid.
 #[derive(Debug)]

@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use redis::RedisConnectionInfo;
+use rsc_io::text_input;
 
 use crate::error::PasswordFileError;
-use crate::text_input;
 
 /// The source of a password.
 #[derive(Clone, PartialEq, Eq)]

@@ -9,6 +9,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use redis::aio::MultiplexedConnection;
 use redis::{AsyncConnectionConfig, ErrorKind, ProtocolVersion, RedisError, RedisResult, Value};
+use rsc_io::dns;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::runtime::Handle;
@@ -27,7 +28,6 @@ use crate::connection::probe;
 use crate::connection::probe::{CachedProbe, ProbeResult};
 use crate::connection::reconnect::Connection;
 use crate::connection::socket::{self, Contact, FirstLine, LastRead, Monitored, Stage};
-use crate::dns;
 use crate::error::{
     Cause, ErrorDetail, Hint, RedisClientError, ReplyClass, ServerError, Setting, SettingNames,
 };

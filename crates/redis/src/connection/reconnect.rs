@@ -22,6 +22,7 @@ use futures_util::future::{BoxFuture, Shared};
 use parking_lot::Mutex;
 use redis::aio::MultiplexedConnection;
 use redis::{Cmd, Pipeline, RedisError, RedisResult, Value};
+use rsc_io::dns;
 use rsc_protocol::backoff::jitter;
 use tokio::runtime::Handle;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -32,7 +33,6 @@ use super::master_info::ServerProcess;
 use super::socket::LastRead;
 use super::witness::Testimony;
 use crate::config::address::{Address, Endpoint};
-use crate::dns;
 use crate::error::{
     Cause, CommandError, ErrorDetail, Hint, RedisClientError, ReplyClass, ServerError, SettingNames,
 };
@@ -606,4 +606,38 @@ fn runtime_stopped(connection: &Weak<Connection>) -> Result<Active, RedisClientE
         connection.inner.lock().state = State::Unconnected;
     }
     Err(ErrorDetail::new(Cause::ShuttingDown).unavailable())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use rsc_io::dns::testing::{answer, start_slow_lookup};
+    use tokio::net::TcpListener;
+
+    use crate::{ConnectionSettings, Deployment};
+
+    #[tokio::test]
+    async fn connection_blames_only_the_lookup_that_it_waits_for() {
+        let host = "frozen.test";
+        let frozen = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = frozen.local_addr().unwrap();
+        let mut settings = ConnectionSettings::new(format!("redis://{host}:{}", address.port()));
+        settings.connect_timeout = Duration::from_secs(60);
+        let deployment = Deployment::new(&settings).unwrap();
+        let connect_error = async || {
+            let deadline = tokio::time::Instant::now() + Duration::from_millis(50);
+            deployment.client.connect(deadline).await.unwrap_err().to_string()
+        };
+
+        start_slow_lookup(host);
+        assert!(connect_error().await.contains("DNS"));
+        answer(host, address);
+        let _socket = frozen.accept().await.unwrap();
+
+        // This one belongs to another connection.
+        start_slow_lookup(host);
+        let error = connect_error().await;
+        assert!(!error.contains("DNS"), "{error}");
+    }
 }

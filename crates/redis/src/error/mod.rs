@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::{fmt, io};
 
 use redis::RedisError;
+use rsc_io::dns::LookupError;
 use rsc_protocol::instance::describe_shortfall;
 use thiserror::Error;
 
@@ -21,7 +22,6 @@ pub use self::hint::Hint;
 pub use self::names::{NameStyle, Setting, SettingNames};
 pub use self::server::{KeyHint, ServerError, WrongTypeError};
 pub use self::settings::{InvalidValue, PasswordFileError, SettingsError, TlsError, UrlError};
-use crate::dns::LookupError;
 
 /// A failed Redis operation.
 #[derive(Clone, Debug, Error)]

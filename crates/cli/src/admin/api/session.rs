@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 
 use etcetera::BaseStrategy;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use rsc_io::text_input::{self, MAX_FILE_BYTES};
 use rsc_protocol::Timestamp;
-use rsc_redis::text_input::{self, MAX_FILE_BYTES};
 use serde::{Deserialize, Serialize};
 use url::Url;
 

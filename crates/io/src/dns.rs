@@ -128,25 +128,35 @@ fn finish(host: &str, found: io::Result<Vec<SocketAddr>>) {
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use futures_util::FutureExt;
-    use tokio::net::TcpListener;
+/// Lookups whose duration and result a test decides.
+#[cfg(any(test, feature = "testing"))]
+pub mod testing {
+    use super::{Arc, Instant, Lookup, SLOW_AFTER, SetOnce, SocketAddr, finish, with_host};
 
-    use super::*;
-    use crate::{ConnectionSettings, Deployment};
-
-    const HOST: &str = "slow.test";
-
-    /// Registers a lookup that only [`finish`] ends.
-    fn start_lookup(host: &str, started_at: Instant) {
+    pub(super) fn start_lookup(host: &str, started_at: Instant) {
         let lookup = Lookup { started_at, result: SetOnce::new() };
         with_host(host, |state| state.running = Some(Arc::new(lookup)));
     }
 
-    fn start_slow_lookup(host: &str) {
-        start_lookup(host, Instant::now().checked_sub(SLOW_AFTER).unwrap());
+    /// Registers a lookup that is already slow, and that only [`answer`] ends.
+    pub fn start_slow_lookup(host: &str) {
+        start_lookup(host, Instant::now() - SLOW_AFTER);
     }
+
+    /// Ends the running lookup of `host` with one address.
+    pub fn answer(host: &str, address: SocketAddr) {
+        finish(host, Ok(vec![address]));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::testing::{answer, start_lookup, start_slow_lookup};
+    use super::*;
+
+    const HOST: &str = "slow.test";
 
     #[test]
     fn new_lookup_explains_no_timeout() {
@@ -156,35 +166,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn connection_blames_only_the_lookup_that_it_waits_for() {
-        let host = "frozen.test";
-        let frozen = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = frozen.local_addr().unwrap();
-        let mut settings = ConnectionSettings::new(format!("redis://{host}:{}", address.port()));
-        settings.connect_timeout = Duration::from_secs(60);
-        let deployment = Deployment::new(&settings).unwrap();
-        let connect_error = async || {
-            let deadline = tokio::time::Instant::now() + Duration::from_millis(50);
-            deployment.client.connect(deadline).await.unwrap_err().to_string()
-        };
-
-        start_slow_lookup(host);
-        assert!(connect_error().await.contains("DNS"));
-        finish(host, Ok(vec![address]));
-        let _socket = frozen.accept().await.unwrap();
-
-        // This one belongs to another connection.
-        start_slow_lookup(host);
-        let error = connect_error().await;
-        assert!(!error.contains("DNS"), "{error}");
-    }
-
-    #[tokio::test]
     async fn late_answer_serves_the_next_caller_until_a_lookup_fails() {
         let address = SocketAddr::from(([127, 0, 0, 1], 80));
         start_slow_lookup(HOST);
         assert!(resolve(HOST, 80, Duration::MAX).now_or_never().is_none());
-        finish(HOST, Ok(vec![address]));
+        answer(HOST, address);
 
         start_slow_lookup(HOST);
         assert_eq!(resolve(HOST, 80, Duration::MAX).await.unwrap(), [address]);

@@ -2,9 +2,6 @@
 //!
 //! Text is UTF-8, unless a byte order mark says that it is UTF-16. No encoding is guessed, and no byte is
 //! replaced. Errors never quote the input, which may be a secret.
-//!
-//! The clients, the commands and the coordinator all read through this module. It is in this crate
-//! because that is the lowest one that opens files.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read};
