@@ -53,5 +53,7 @@ export function parseDuration(value: unknown): number | undefined {
     if (unit === undefined) return undefined;
     milliseconds += Number(number!.replace(/\s/g, "")) * unit;
   }
-  return Math.min(Math.ceil(milliseconds), Number.MAX_SAFE_INTEGER);
+  // In floating point, 4.03 s are slightly more than 4,030 ms.
+  const exact = Number(milliseconds.toPrecision(15));
+  return Math.min(Math.ceil(exact), Number.MAX_SAFE_INTEGER);
 }

@@ -1,6 +1,7 @@
 // What is refused instead of being acknowledged or confirmed, and the similar things that are not.
 
 import assert from "node:assert/strict";
+import { readFileSync } from "node:fs";
 import { PassThrough, Readable } from "node:stream";
 import { test } from "node:test";
 import { runInNewContext } from "node:vm";
@@ -202,36 +203,19 @@ test("a Uint8Array is stored as a Buffer is", () => {
 });
 
 test("a duration is what the rsc command accepts", () => {
-  const cases = {
-    "1h 30m": 5_400_000,
-    "1h30m": 5_400_000,
-    " 2 days 1.5sec ": 172_801_500,
-    "1w": 604_800_000,
-    "1month": 2_630_016_000,
-    "1 000ms": 1_000,
-    "1500us": 2,
-    "1e+3ms": 1_000,
-    "0": 0,
-  };
-  for (const [text, milliseconds] of Object.entries(cases)) {
+  const path = new URL("../../crates/protocol/tests/duration-vectors.json", import.meta.url);
+  const vectors: { milliseconds: Record<string, number>; refused: string[] } = JSON.parse(
+    readFileSync(path, "utf8"),
+  );
+  for (const [text, milliseconds] of Object.entries(vectors.milliseconds)) {
     assert.equal(new Declined(text).delayMs, milliseconds, text);
   }
-  for (const text of [
-    "",
-    " ",
-    "30",
-    "1h 30",
-    "h",
-    "-1s",
-    "1.s",
-    "1H",
-    "1M",
-    "1h, 30m",
-    "1m s",
-    "1constructor",
-  ]) {
-    assert.throws(() => new Declined(text), { name: "ConfigError" }, text);
-  }
+  for (const text of vectors.refused) assert.throws(() => new Declined(text), { name: "ConfigError" }, text);
+});
+
+test("a computed duration is rounded up to milliseconds", () => {
+  assert.equal(new Declined(`${1 / 3}s`).delayMs, 334);
+  assert.equal(new Declined(`${1e-7}s`).delayMs, 1);
 });
 
 test("a publish refuses arguments from which it would take nothing", async () => {

@@ -173,7 +173,7 @@ async fn operates_groups() {
 #[tokio::test]
 async fn binds_plans_and_shows_exact_current_data() {
     let mut browser = Browser::start();
-    for case in ["plans", "refresh", "values", "empty_views"] {
+    for case in ["plans", "refresh", "values", "durations", "empty_views"] {
         let redis = RedisServer::start();
         let daemon = Daemon::redis(&redis).lease(600_000, 600_000).start();
         browser.run(case, &daemon.url(), async |command| execute_json(&redis, command)).await;

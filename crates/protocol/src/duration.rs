@@ -113,6 +113,17 @@ mod tests {
     use super::*;
 
     #[test]
+    fn agrees_with_the_other_parsers() {
+        let vectors: Value = serde_json::from_str(include_str!("../tests/duration-vectors.json")).unwrap();
+        for (text, milliseconds) in vectors["milliseconds"].as_object().unwrap() {
+            assert_eq!(parse(text), Ok(Duration::from_millis(milliseconds.as_u64().unwrap())), "{text}");
+        }
+        for text in vectors["refused"].as_array().unwrap() {
+            assert!(parse(text.as_str().unwrap()).is_err(), "{text}");
+        }
+    }
+
+    #[test]
     fn formats_words_apart_from_their_numbers() {
         for text in
             ["0s", "250ms", "1h 30m", "1 day", "1 day 12h", "365 days", "6 months", "4 years", "7 years"]

@@ -3,9 +3,23 @@
 import { h } from "./dom.js";
 import { duration } from "./format.js";
 
-/** @type {Record<string, number>} */
-const UNIT_MS = { ms: 1, s: 1_000, m: 60_000, min: 60_000, h: 3_600_000, d: 86_400_000 };
-const DURATION_PART = /(\d+(?:\.\d+)?) *(ms|min|s|m|h|d) */g;
+/**
+ * The milliseconds and the names of each unit that the `rsc` command takes.
+ * @type {[number, string[]][]}
+ */
+const UNITS = [
+  [1e-6, ["ns", "nsec", "nanos"]],
+  [1e-3, ["us", "µs", "usec"]],
+  [1, ["ms", "msec", "millis"]],
+  [1_000, ["s", "sec", "secs", "second", "seconds"]],
+  [60_000, ["m", "min", "mins", "minute", "minutes"]],
+  [3_600_000, ["h", "hr", "hrs", "hour", "hours"]],
+  [86_400_000, ["d", "day", "days"]],
+  [604_800_000, ["w", "wk", "wks", "week", "weeks"]],
+  [2_630_016_000, ["month", "months"]],
+  [31_557_600_000, ["y", "yr", "yrs", "year", "years"]],
+];
+const DURATION_PART = /\s*(\d[\d\s]*(?:\.\s*\d[\d\s]*)?)([a-zA-Zµ]+)\s*/gy;
 
 let lastId = 0;
 
@@ -14,18 +28,23 @@ let lastId = 0;
  * @param {string} label
  * @param {string} text
  */
-function parseDuration(label, text) {
-  const [, number] = /(\d+(?:\.\d+)?) *M(?![a-z])/i.exec(text.replace(DURATION_PART, "")) ?? [];
-  if (number) {
-    const months = `${Number(number) * 30}d`;
-    throw new Error(
-      `${label}: ${number}M is ambiguous. Write ${number}m for minutes, or ${months} for months.`,
-    );
+export function parseDuration(label, text) {
+  if (text === "0") return 0;
+  const malformed = `${label}: expected a number, or a duration such as 5m.`;
+  if (text === "" || text.replace(DURATION_PART, "") !== "") throw new Error(malformed);
+  let ms = 0;
+  for (const [, digits = "", name = ""] of text.matchAll(DURATION_PART)) {
+    const count = Number(digits.replace(/\s/g, ""));
+    if (name === "M") {
+      throw new Error(
+        `${label}: ${count}M is ambiguous. Write ${count}m for minutes, or ${count}months for months.`,
+      );
+    }
+    const [unitMs] = UNITS.find(([, names]) => names.includes(name)) ?? [];
+    if (unitMs === undefined) throw new Error(malformed);
+    ms += count * unitMs;
   }
-  if (text.replace(DURATION_PART, ""))
-    throw new Error(`${label}: expected a number, or a duration such as 5m.`);
-  const parts = [...text.matchAll(DURATION_PART)];
-  return Math.round(parts.reduce((sum, [, size, unit = ""]) => sum + Number(size) * (UNIT_MS[unit] ?? 0), 0));
+  return Math.round(ms);
 }
 
 /** @typedef {{min?: number, max?: number}} Limits In milliseconds. */

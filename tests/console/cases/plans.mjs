@@ -22,7 +22,7 @@ export default async function ({ page, url, ask }) {
   // Someone else changes the other setting while the form is open.
   await open("Settings", { "Lease in seconds": "5M" });
   await press("Configure");
-  await shows(page, "dialog .error", /5M is ambiguous. Write 5m for minutes, or 150d for months/);
+  await shows(page, "dialog .error", /5M is ambiguous. Write 5m for minutes, or 5months for months/);
   await call(url, "POST", `${GROUP}/settings`, { rebalanceTimeoutMs: 900_000, ...OTHER });
   await dialog.getByLabel("Lease in seconds").fill("45");
   const settings = async () => (await call(url, "GET", `${GROUP}/settings`)).controls;
