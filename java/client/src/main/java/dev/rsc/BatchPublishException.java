@@ -11,7 +11,8 @@ public class BatchPublishException extends PublishException {
 
     BatchPublishException(List<Result> results, List<PublishException> failures) {
         super(
-                "%d of %d messages failed: %s".formatted(failures.size(), results.size(), failures.get(0).getMessage()),
+                "%d of %d messages failed: %s"
+                        .formatted(failures.size(), results.size(), failures.getFirst().getMessage()),
                 failures.stream().allMatch(PublishException::isRetryable));
         this.results = results;
     }

@@ -231,7 +231,7 @@ final class Child {
     static void waitForMemory() {
         try {
             Thread.sleep(MEMORY_RETRY_MILLIS);
-        } catch (InterruptedException | OutOfMemoryError ignored) {
+        } catch (InterruptedException | OutOfMemoryError _) {
             // The caller tries again at once.
         }
     }

@@ -52,8 +52,8 @@ final class PrivateDirectory implements AutoCloseable {
         Log.LOGGER.warn(
                 "using a directory in which other users could replace the files of rsc; that is harmless if this "
                         + "container has it to itself directory={}",
-                shared.get(0));
-        return new PrivateDirectory(shared.get(0));
+                shared.getFirst());
+        return new PrivateDirectory(shared.getFirst());
     }
 
     private boolean allowsPrograms() throws IOException {

@@ -61,7 +61,7 @@ public final class Repeater<T> implements MessageHandler<T>, BatchHandler<T> {
     }
 
     private List<Message<T>> nextRun(List<Message<T>> added) {
-        var first = added.get(0);
+        var first = added.getFirst();
         var run = new ArrayList<>(latest.getOrDefault(keyOf(first), List.of()));
         // A message comes again if one of its repeats was declined.
         run.removeIf(earlier -> added.stream().anyMatch(message -> message.id().equals(earlier.id())));

@@ -310,7 +310,7 @@ public final class RscConsumer implements AutoCloseable {
         /** Like {@link #start(Class, MessageHandler)}, for a generic payload type. */
         public <T> RscConsumer start(Type payloadType, MessageHandler<T> handler) {
             Objects.requireNonNull(handler, "handler");
-            return this.<T>join(payloadType, null, messages -> handler.handle(messages.get(0)));
+            return this.<T>join(payloadType, null, messages -> handler.handle(messages.getFirst()));
         }
 
         /** Like {@link #start(Class, MessageHandler)}, but passes several available messages to each call. */

@@ -184,10 +184,10 @@ public final class RscProducer implements AutoCloseable {
     }
 
     private static Published single(List<BatchPublishException.Result> results) {
-        if (results.get(0).failure() != null) {
-            throw results.get(0).failure();
+        if (results.getFirst().failure() != null) {
+            throw results.getFirst().failure();
         }
-        return results.get(0).published();
+        return results.getFirst().published();
     }
 
     private static List<Published> all(List<BatchPublishException.Result> results) {

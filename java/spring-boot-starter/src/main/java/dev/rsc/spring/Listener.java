@@ -205,7 +205,7 @@ final class Listener {
             arguments.add(takesMessages ? message : message.payload());
         }
         try {
-            method.invoke(bean, takesList ? arguments : arguments.get(0));
+            method.invoke(bean, takesList ? arguments : arguments.getFirst());
         } catch (InvocationTargetException wrapper) {
             ReflectionUtils.rethrowException(wrapper.getTargetException());
         }

@@ -57,7 +57,7 @@ final class ListenerContainer {
                     isOutOfMemory = false;
                 }
                 backoff = restartAfterTermination(backoff);
-            } catch (InterruptedException ignored) {
+            } catch (InterruptedException _) {
                 // Only `stop` ends a listener.
             } catch (OutOfMemoryError error) {
                 isOutOfMemory = true;

@@ -55,7 +55,7 @@ final class Observations {
         }
         return messages -> {
             var context = new ReceiverContext<Optional<TraceContext>>(Observations::header, Kind.CONSUMER);
-            context.setCarrier(listener.takesList ? Optional.empty() : messages.get(0).traceContext());
+            context.setCarrier(listener.takesList ? Optional.empty() : messages.getFirst().traceContext());
             var observation = Observation.createNotStarted("rsc.listener", () -> context, registry);
             describe(observation, "process", listener.stream)
                     .lowCardinalityKeyValue("messaging.consumer.group.name", listener.group);

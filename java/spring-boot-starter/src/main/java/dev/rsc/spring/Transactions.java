@@ -40,6 +40,7 @@ import org.springframework.util.ClassUtils;
  */
 final class Transactions {
     private static final Logger LOGGER = LoggerFactory.getLogger(Transactions.class);
+    /** A {@code ScopedValue} would reach the threads that a call forks, and {@code cleanups} is not thread-safe. */
     private static final ThreadLocal<RunningCall> CALL = new ThreadLocal<>();
     private static final TransactionExecutionListener GUARD = new CancellationGuard();
 
@@ -75,7 +76,7 @@ final class Transactions {
     /** Returns a handler whose transactions know of its cancellation. */
     static BatchHandler<Object> guarded(Listener listener, BatchHandler<Object> handler) {
         return messages -> {
-            CALL.set(new RunningCall(listener, messages.get(0), Collections.newSetFromMap(new WeakHashMap<>())));
+            CALL.set(new RunningCall(listener, messages.getFirst(), Collections.newSetFromMap(new WeakHashMap<>())));
             try {
                 handler.handle(messages);
             } finally {
