@@ -85,7 +85,7 @@ export function lostKindOf(item: object): string | undefined {
   if (work) return work.name;
   if (item instanceof Stream) return "a stream";
   if (!isTagged) return isIterable && Object.keys(item).length === 0 ? "an iterable" : undefined;
-  if (types.isNativeError(item)) return "an Error";
+  if (Error.isError(item)) return "an Error";
   if (types.isNumberObject(item)) return Number.isFinite(+item) ? undefined : NOT_FINITE;
   if (types.isStringObject(item) || types.isBooleanObject(item)) return undefined;
   // Built-in classes have a tag, and keep their content to themselves, as `RegExp` and `Headers` do.
