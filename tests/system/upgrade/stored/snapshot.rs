@@ -5,8 +5,8 @@ use std::fs;
 use std::ops::Range;
 use std::path::Path;
 
-use rsc_protocol::GroupKey;
 use rsc_protocol::streams::DeadLetterList;
+use rsc_protocol::{ErrorCode, GroupKey};
 use rsc_testkit::{Api, ChildGuard, Cli, RedisServer, Stream, rsc_path, wait_until};
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -216,5 +216,17 @@ async fn snapshot_of_every_release_opens_whole_and_its_work_goes_on() {
             finish_jobs(&cli, &redis),
             finish_operations(&cli, &redis),
         );
+    }
+}
+
+/// Releases before 0.11 have stored no index of the stream.
+#[tokio::test]
+async fn creation_as_the_first_request_finds_the_stored_groups() {
+    for release in releases() {
+        let (redis, _directory) = load_snapshot(&release);
+        let (daemon, _cli) = start_coordinator(&redis);
+        let request = json!({"consumerGroups": ["late"], "requestedBy": "test"});
+        let created = daemon.api().post("/coord/v1/streams/clicks", &request).await;
+        created.expect_error(ErrorCode::StreamPrefixAlreadyExists);
     }
 }
