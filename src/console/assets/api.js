@@ -9,8 +9,6 @@ const READ_TIMEOUT_MS = 20_000;
 const CHANGE_TIMEOUT_MS = 60_000;
 const TOP_GROUPS = 250;
 const PAGE_SIZE = 1_000;
-/** Coordinators of 0.10 ignore the field `plan` at these endpoints, but reject the parameter `withPlan`. */
-const GROUP_OR_MEMBER = /^streams\/[^/]+\/groups\/[^/]+(\/members\/[^/]+)?$/;
 
 /** A failed request. `status` is 0 if no response arrived. */
 export class ApiError extends Error {
@@ -217,6 +215,5 @@ export function post(endpoint, body, options) {
  * @returns {Promise<T>}
  */
 export function remove(endpoint, body) {
-  const query = "plan" in body && GROUP_OR_MEMBER.test(endpoint) ? "?withPlan=true" : "";
-  return send("DELETE", endpoint + query, body);
+  return send("DELETE", endpoint, body);
 }

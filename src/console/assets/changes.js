@@ -158,10 +158,8 @@ export function confirmPlan(context, change) {
 
   /** @param {Plan} plan */
   async function confirm(plan) {
-    const send = (/** @type {object} */ body) =>
-      change.send(body).catch((error) => Promise.reject(explainOlderCoordinator(error)));
     try {
-      await save(dialog, context, { ...change, send }, { ...audit.body(), ...plan.confirmWith });
+      await save(dialog, context, change, { ...audit.body(), ...plan.confirmWith });
     } catch (error) {
       if (!(error instanceof ApiError) || !dialog.element.open) throw error;
       if (error.inDoubt) forgetPlan();
@@ -186,21 +184,4 @@ export function confirmPlan(context, change) {
   dialog.buttons.prepend(confirmSlot);
   for (const { input } of fields) input.addEventListener("input", forgetPlan);
   audit.reason.addEventListener("input", checkReason);
-}
-
-/**
- * Coordinators of 0.10 reject the field `plan` or the parameter `withPlan`, and have no error code for that.
- * @param {unknown} error
- */
-function explainOlderCoordinator(error) {
-  if (
-    error instanceof ApiError &&
-    error.code === "INVALID_REQUEST" &&
-    /unknown field `plan`|unknown query parameter "withPlan"/.test(error.message)
-  ) {
-    error.message =
-      "Nothing was changed: a coordinator of version 0.10 answered, which cannot limit a change to its plan. " +
-      "Upgrade all coordinators, or open the console of an upgraded one.";
-  }
-  return error;
 }

@@ -373,11 +373,7 @@ fn in_query(route: &RouteSpec, name: &str) -> (&'static str, Value) {
              for an exclusive bound, or milliseconds.",
             text,
         ),
-        "withPlan" => (
-            "Add this to a `DELETE` that has `plan`. It has no effect, except that version 0.10 then \
-             rejects the request instead of ignoring the plan.",
-            json!({"type": "boolean"}),
-        ),
+        "withPlan" => ("Has no effect. Version 0.11 sends it.", json!({"type": "boolean"})),
         "dryRuns" => ("Whether to return dry runs too.", json!({"type": "boolean", "default": true})),
         "key" if route.name == "pending" => ("Return the status of this key instead of the list.", text),
         "key" => ("The `rsc-key` to search for. Without a key, the newest messages are returned.", text),

@@ -47,7 +47,7 @@ export default async function ({ page, url, ask }) {
   await dialog.waitFor({ state: "detached" });
   assert.deepEqual(await settings(), { rebalanceTimeoutMs: 800_000 });
 
-  // A coordinator of 0.10 gets the confirmation.
+  // A message arrives after the plan of a seek.
   await open("Seek", { Position: "2027-01-05" });
   await press("Show plan");
   await shows(page, "dialog .error", /time zone/);
@@ -56,27 +56,11 @@ export default async function ({ page, url, ask }) {
   await dialog.getByLabel("Position").press("Enter");
   const { confirmWith } = await (await planned).json();
   await shows(page, ".plan", /Skips 1 message/);
-  const sent = [];
-  await page.route("**/seek", (route) => {
-    sent.push(route.request().postDataJSON());
-    route.fulfill({ status: 400, json: { errorCode: "INVALID_REQUEST", message: "unknown field `plan`, expected `to`" } });
-  });
-  await press("Seek");
-  await shows(page, "dialog .error", /Nothing was changed: a coordinator of version 0.10/);
-  assert.deepEqual(sent, [{ shards: null, requestedBy: "ops", reason: "test", ...confirmWith }]);
-  await page.unroute("**/seek");
   await redis("XADD", "orders:0", "*", "a", "b");
+  const sent = page.waitForRequest(/seek$/);
   await press("Seek");
+  assert.deepEqual((await sent).postDataJSON(), { shards: null, requestedBy: "ops", reason: "test", ...confirmWith });
   await shows(page, ".outcome", /gives up 1 unprocessed message/);
-
-  // It would ignore the plan of a group's deletion, but it rejects an unknown parameter.
-  const unknown = { errorCode: "INVALID_REQUEST", message: 'unknown query parameter "withPlan": this route takes none' };
-  await page.route(/groups\/billing\?withPlan=true$/, (route) => route.fulfill({ status: 400, json: unknown }), { times: 1 });
-  await open("Delete group", { "Type the group name": "billing" });
-  await press("Show plan");
-  await press("Delete group");
-  await shows(page, "dialog .error", /Nothing was changed: a coordinator of version 0.10/);
-  await press("Cancel");
 
   // The stream gets another group after the plan.
   await createStream(url, "clicks", 1);

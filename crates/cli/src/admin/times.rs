@@ -38,7 +38,7 @@ pub(crate) async fn redis_time(client: &Client, stream: &str) -> CommandResult<T
     Ok(reading.read_at)
 }
 
-/// Turns an age into a time, so that it means the same in all requests of a command, and to version 0.10.
+/// Turns an age into a time, so that it means the same in all requests of a command.
 ///
 /// If the stream is new or the user may not read it, the age is left to the coordinator.
 pub(crate) async fn fix_position(

@@ -181,11 +181,10 @@ impl Client {
         &self,
         method: Method,
         path: &[&str],
-        query: &[(&str, String)],
         body: &Value,
     ) -> CommandResult<ResponseBody<T>> {
         let build = |url| self.http.request(method.clone(), url).json(body).timeout(MUTATION_TIMEOUT);
-        self.request(path, query, Repeat::Unsafe, build).await
+        self.request(path, &[], Repeat::Unsafe, build).await
     }
 
     /// Exchanges a user name and password for a token.

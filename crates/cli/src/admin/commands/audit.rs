@@ -2,7 +2,7 @@
 
 use clap::Args;
 use rsc_protocol::audit::{AuditEntry, AuditOutcome, AuditResponse, AuditSink, DROPPED_REFUSALS};
-use rsc_protocol::{ErrorCode, pluralize};
+use rsc_protocol::pluralize;
 use serde_json::json;
 
 use crate::admin::api::client::Client;
@@ -55,22 +55,12 @@ async fn read_page(
     arguments: &AuditArguments,
     list: &str,
 ) -> CommandResult<AuditResponse> {
-    let path = ["monitoring", "audit"];
     let mut query = arguments.page.query();
     query.push(("list", list.to_owned()));
-    if arguments.dry_runs || screen.is_json() {
-        return Ok(client.get(&path, &query).await?.value);
+    if !arguments.dry_runs && !screen.is_json() {
+        query.push(("dryRuns", "false".to_owned()));
     }
-    let filtered = [query.as_slice(), &[("dryRuns", "false".to_owned())]].concat();
-    match client.get(&path, &filtered).await {
-        // Version 0.10 does not know the parameter.
-        Err(error) if error.code == Some(ErrorCode::InvalidRequest) => {
-            let mut page: AuditResponse = client.get(&path, &query).await?.value;
-            page.entries.retain(|row| !row.entry.as_ref().is_some_and(|entry| entry.dry_run));
-            Ok(page)
-        }
-        result => Ok(result?.value),
-    }
+    Ok(client.get(&["monitoring", "audit"], &query).await?.value)
 }
 
 fn print_page(screen: &Screen, arguments: &AuditArguments, page: &AuditResponse) -> CommandResult {

@@ -15,9 +15,6 @@ use crate::admin::prompt::confirm;
 
 pub(super) const WOULD_BE_REJECTED: &str = "the request would be rejected";
 const UNLIMITED_WARNING: &str = "warning: the coordinator will not limit the change to this plan";
-const OLD_COORDINATOR_HINT: &str = "the plan was accepted, so its confirmation has probably reached a \
-     coordinator of version 0.10, which cannot limit a change to a plan; nothing was changed, so run the \
-     command again once all coordinators are upgraded";
 /// How often a command plans without asking anyone. Behind a load balancer, each confirmation can reach a
 /// coordinator of another version than its plan did.
 const MAX_UNASKED_PLANS: u32 = 5;
@@ -144,7 +141,6 @@ impl Mutation<'_> {
                 summary.extend((!is_limited).then(|| UNLIMITED_WARNING.to_owned()));
                 confirm(&summary)?;
             }
-            let has_new_field = confirm_with.contains_key("plan");
             let mut body = self.body.clone();
             for (name, value) in confirm_with {
                 body[name] = value;
@@ -155,9 +151,6 @@ impl Mutation<'_> {
                     if error.code == Some(ErrorCode::PlanOutdated) && unasked_plans < MAX_UNASKED_PLANS =>
                 {
                     print_line(&escaped(&error.message));
-                }
-                Err(error) if has_new_field && error.code == Some(ErrorCode::InvalidRequest) => {
-                    return Err(error.with_hint(OLD_COORDINATOR_HINT));
                 }
                 result => return result.map(Planned::Sent),
             }
@@ -204,15 +197,7 @@ impl Mutation<'_> {
         body["requestedBy"] = change.requested_by(client.user()).into();
         body["reason"] = change.reason.clone().into();
         body["dryRun"] = dry_run.into();
-        client.mutate(self.method.clone(), self.path, &self.query(), &body).await
-    }
-
-    /// Returns the query that makes version 0.10 reject a plan that it would otherwise ignore.
-    fn query(&self) -> Vec<(&'static str, String)> {
-        let names_group_or_member =
-            matches!(self.path, ["streams", _, "groups", _] | ["streams", _, "groups", _, "members", _]);
-        let needs_parameter = names_group_or_member && self.body.get("plan").is_some();
-        if needs_parameter { vec![("withPlan", "true".to_owned())] } else { Vec::new() }
+        client.mutate(self.method.clone(), self.path, &body).await
     }
 }
 
