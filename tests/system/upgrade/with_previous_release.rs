@@ -8,6 +8,8 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use rsc_testkit::{rsc_path, wait_until};
+use tokio::io::copy_bidirectional;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::time::sleep;
 
 use super::{output_of, previous_release, run_read_only_commands, sequences_by_key};
@@ -70,6 +72,40 @@ async fn run_commands(production: &Production, program: &str) {
     run_read_only_commands(|| production.operator_command(program), STREAM, GROUP).await;
 }
 
+/// Starts a load balancer that gives each connection to the next of `backends`. Returns its address.
+async fn start_round_robin(backends: [String; 2]) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    tokio::spawn(async move {
+        for backend in backends.iter().cycle() {
+            let (mut client, _) = listener.accept().await.unwrap();
+            let mut server = TcpStream::connect(backend.as_str()).await.unwrap();
+            tokio::spawn(async move { copy_bidirectional(&mut client, &mut server).await });
+        }
+    });
+    address
+}
+
+/// Confirms a plan with each command at each coordinator, and with the new one behind a load balancer.
+async fn confirm_plans(production: &Production, old: &str, new: &str) {
+    let run = async |program: &str, address: &str, arguments: &str| {
+        let mut command = production.operator_command(program);
+        command.env("RSC_COORDINATOR", format!("https://{address}")).args(arguments.split(' '));
+        let output = output_of(command).await;
+        assert!(output.status.success(), "{program} {arguments} at {address}: {output:?}");
+    };
+    let [first, second] = production.coordinator_addresses();
+    let balancer = start_round_robin(production.coordinator_addresses()).await;
+    run(new, &first, &format!("create {STREAM} replay")).await;
+    for (program, address) in [(old, &first), (old, &second), (new, &first), (new, &second), (new, &balancer)]
+    {
+        run(new, &first, &format!("seek {STREAM} replay --to latest --yes --reason test")).await;
+        // Without --yes, a seek to a time is planned first, also in a script.
+        run(program, address, &format!("seek {STREAM} replay --to 1d")).await;
+    }
+    run(new, &first, &format!("delete {STREAM} replay --from-redis --yes --reason test")).await;
+}
+
 /// Starts a resize once the previous one has ended, which takes at least 35 s.
 async fn start_resize(production: &Production, program: &str, shard_count: u32) {
     let deadline = Instant::now() + RESIZE_TIMEOUT;
@@ -112,6 +148,9 @@ async fn generated_deployment_rolls_there_and_back() {
             .await;
             run_commands(&production, other).await;
             consumer.stop().await;
+        }
+        if coordinators == [&new, &old] {
+            confirm_plans(&production, &old, &new).await;
         }
         if coordinators[0] != coordinators[1] {
             shard_count += 4;

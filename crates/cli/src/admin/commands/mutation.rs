@@ -15,9 +15,9 @@ use crate::admin::prompt::confirm;
 
 pub(super) const WOULD_BE_REJECTED: &str = "the request would be rejected";
 const UNLIMITED_WARNING: &str = "warning: the coordinator will not limit the change to this plan";
-/// How often a command plans without asking anyone. Behind a load balancer, each confirmation can reach a
-/// coordinator of another version than its plan did.
-const MAX_UNASKED_PLANS: u32 = 5;
+const MAX_PLANS: u32 = 5;
+const OUTDATED_HINT: &str = "run the command again, and during an upgrade connect to one coordinator \
+     instead of a load balancer";
 
 /// A request without its `requestedBy`, `reason` and `dryRun` fields.
 pub(super) struct Mutation<'a> {
@@ -125,17 +125,16 @@ impl Mutation<'_> {
         change: &ChangeArguments,
         review: impl Fn(P) -> CommandResult<Outcome>,
     ) -> CommandResult<Planned<T>> {
-        let mut unasked_plans = 0;
+        let mut plans = 0;
         loop {
+            plans += 1;
             let plan = self.plan(client, change).await?;
             let outcome = review(plan.value)?;
             if outcome.is_empty {
                 return Ok(Planned::Empty { outcome, response: plan.text });
             }
             let confirm_with: Map<String, Value> = field_of(&plan.text, "confirmWith");
-            if outcome.is_harmless {
-                unasked_plans += 1;
-            } else {
+            if !outcome.is_harmless {
                 let is_limited = outcome.names_its_target || !confirm_with.is_empty();
                 let mut summary = outcome.into_summary(&plan.text);
                 summary.extend((!is_limited).then(|| UNLIMITED_WARNING.to_owned()));
@@ -146,15 +145,32 @@ impl Mutation<'_> {
                 body[name] = value;
             }
             let confirmed = Mutation { method: self.method.clone(), path: self.path, body };
-            match confirmed.request(client, change, false).await {
-                Err(error)
-                    if error.code == Some(ErrorCode::PlanOutdated) && unasked_plans < MAX_UNASKED_PLANS =>
-                {
-                    print_line(&escaped(&error.message));
-                }
-                result => return result.map(Planned::Sent),
+            match confirmed.send_until_accepted(client, change, plans).await {
+                Err(error) if error.code != Some(ErrorCode::PlanOutdated) => return Err(error),
+                Err(error) if plans == MAX_PLANS => return Err(error.with_hint(OUTDATED_HINT)),
+                Err(error) => print_line(&escaped(&error.message)),
+                Ok(response) => return Ok(Planned::Sent(response)),
             }
         }
+    }
+
+    /// Sends a confirmation up to `attempts` times, while it gets `PLAN_OUTDATED`, which changes nothing.
+    ///
+    /// A coordinator refuses the plan of another version, and a load balancer that takes turns would send
+    /// every plan to one version and every first confirmation to the other.
+    async fn send_until_accepted<T: DeserializeOwned>(
+        &self,
+        client: &Client,
+        change: &ChangeArguments,
+        attempts: u32,
+    ) -> CommandResult<ResponseBody<T>> {
+        for _ in 1..attempts {
+            match self.request(client, change, false).await {
+                Err(error) if error.code == Some(ErrorCode::PlanOutdated) => {}
+                result => return result,
+            }
+        }
+        self.request(client, change, false).await
     }
 
     /// Sends the request, or its dry run with `--dry-run`, and prints the response.
