@@ -75,6 +75,9 @@ pub struct PlanBasis {
     /// The [`fingerprint`] of the operation and of the state that only administrators change. Empty if
     /// this version cannot read the plan.
     pub fingerprint: String,
+    /// The end and the [`fingerprint`] of each pause that ends by itself, which is no admin change.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub timed_pauses: BTreeSet<(Timestamp, String)>,
     /// For a plan that removes messages, the mark of each group by its name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub marks: BTreeMap<String, GroupMark>,
@@ -117,6 +120,13 @@ fn decode_basis<'de, D: Deserializer<'de>>(deserializer: D) -> Result<PlanBasis,
 }
 
 impl PlanBasis {
+    /// Returns whether the `current` state differs from this one by more than the pauses that have run out.
+    #[must_use]
+    pub fn differs_from(&self, current: &PlanBasis) -> bool {
+        let running = self.timed_pauses.iter().filter(|(until, _)| *until > current.read_at);
+        self.fingerprint != current.fingerprint || running.ne(&current.timed_pauses)
+    }
+
     /// Returns whether the plan is too old at `now`. A clock that has jumped back does not prolong it.
     #[must_use]
     pub fn has_expired(&self, now: Timestamp) -> bool {

@@ -86,7 +86,8 @@ pub(crate) async fn plan(admin: &GroupAdmin, key: &GroupKey, request: ControlReq
         seekable.extend(seek_plan::kept_shards(&admin.storage, &group).await?.iter());
     }
     let seekable = seekable.minus(group.shards_being_deleted());
-    let mut change = to_change(settings, &group.key, &seekable, request, now)?;
+    let change = to_change(settings, &group.key, &seekable, request, now)?;
+    let mut change = change.unless_repeated(&group, confirmed.as_ref());
     let mut controls = change.preview(&group, &settings.timing, now)?;
     let mut impact = None;
     let mut is_whole_stream = false;

@@ -49,6 +49,7 @@ impl ControlChange {
                 controls.rebalance_timeout_ms = rebalance_timeout_ms.or(controls.rebalance_timeout_ms);
                 check_timing(controls, defaults)?;
             }
+            Self::Pause(pause) if controls.pauses.contains(pause) => {}
             Self::Pause(pause) => {
                 match &pause.shards {
                     Some(shards) => {

@@ -3,7 +3,7 @@
 //! One rule applies to all operations: a plan is outdated by any admin change to what it covers, and a
 //! plan that traffic can outgrow expires. [`AdminState`] says what such a change is for a group.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 
 use rsc_protocol::Timestamp;
@@ -23,6 +23,7 @@ struct AdminState<'a> {
     created_at: Timestamp,
     member_lease_ttl_ms: Option<u64>,
     rebalance_timeout_ms: Option<u64>,
+    /// The pauses that last until they are resumed. The others are in [`PlanBasis::timed_pauses`].
     pauses: Vec<&'a Pause>,
     /// The ID of the seek that has yet to move its cursors.
     unmoved_seek: Option<&'a str>,
@@ -34,10 +35,10 @@ struct AdminState<'a> {
 }
 
 impl<'a> AdminState<'a> {
-    fn of(group: &'a Group, now: Timestamp) -> Self {
+    fn of(group: &'a Group) -> Self {
         let controls = &group.controls;
-        // A pause stays stored after its end, and a seek after its moves, until the group's next tick.
-        let pauses = controls.pauses.iter().filter(|pause| pause.until.is_none_or(|until| until > now));
+        let pauses = controls.pauses.iter().filter(|pause| pause.until.is_none());
+        // A seek stays stored for a while after its moves.
         let has_moved_seek = controls.seek.as_ref().is_some_and(|seek| seek.moved_at.is_some());
         let latest = group.migrations_by_age().pop();
         AdminState {
@@ -59,10 +60,27 @@ impl<'a> AdminState<'a> {
 #[must_use]
 pub fn plan_covering(groups: &[&Group], operation: &impl Serialize, now: Timestamp) -> PlanLimit {
     let states: BTreeMap<&str, AdminState<'_>> =
-        groups.iter().map(|group| (group.key.consumer_group(), AdminState::of(group, now))).collect();
-    let state =
-        PlanBasis { fingerprint: fingerprint(&(operation, states)), read_at: now, ..PlanBasis::default() };
+        groups.iter().map(|group| (group.key.consumer_group(), AdminState::of(group))).collect();
+    let state = PlanBasis {
+        fingerprint: fingerprint(&(operation, states)),
+        timed_pauses: timed_pauses(groups, now),
+        read_at: now,
+        ..PlanBasis::default()
+    };
     PlanLimit { state, ..PlanLimit::default() }
+}
+
+fn timed_pauses(groups: &[&Group], now: Timestamp) -> BTreeSet<(Timestamp, String)> {
+    let mut running = BTreeSet::new();
+    for group in groups {
+        for pause in &group.controls.pauses {
+            // A pause stays stored after its end, until the group's next tick.
+            if let Some(until) = pause.until.filter(|until| *until > now) {
+                running.insert((until, fingerprint(&(group.key.consumer_group(), pause))));
+            }
+        }
+    }
+    running
 }
 
 /// Returns the plan of deleting a group. `group` is `None` if its metadata is missing or corrupt.
@@ -88,7 +106,7 @@ pub fn check_plan(
         let cause = "is from a coordinator of another version";
         return Err(CommandError::PlanUnusable { subject: subject.to_string(), cause });
     }
-    if basis.fingerprint != current.state.fingerprint {
+    if basis.differs_from(&current.state) {
         return Err(CommandError::PlanOutdated { subject: subject.to_string(), change: "has changed" });
     }
     if basis.has_expired(current.state.read_at) {
@@ -138,6 +156,17 @@ impl Command {
             Some(plan) => Command::Confirmed { plan: Box::new(plan), command: Box::new(self) },
             None => self,
         }
+    }
+}
+
+impl ControlChange {
+    /// Replaces a pause by the stored one if `plan` has been confirmed before, so that its end does not move.
+    #[must_use]
+    pub fn unless_repeated(self, group: &Group, plan: Option<&PlanLimit>) -> Self {
+        let (Self::Pause(pause), Some(plan)) = (&self, plan) else { return self };
+        let is_effect = |stored: &&Pause| stored.since >= plan.state.read_at && repeats(pause, stored);
+        let stored = group.controls.pauses.iter().find(is_effect).cloned();
+        stored.map_or(self, Self::Pause)
     }
 }
 

@@ -130,7 +130,7 @@ fn traffic_heartbeats_and_retries_do_not_outdate_a_plan() {
 }
 
 #[test]
-fn pause_is_outdated_by_another_pause_but_not_by_its_age_or_its_own_effect() {
+fn pause_is_outdated_by_another_pause_but_not_by_its_age_its_own_effect_or_a_pause_that_runs_out() {
     with_paused_clock(async {
         let coordinator = start(long_lease("a"), &memory_store());
         let groups = coordinator.groups();
@@ -144,10 +144,22 @@ fn pause_is_outdated_by_another_pause_but_not_by_its_age_or_its_own_effect() {
         assert_outdated(pause(confirming(&body, &plan)).await, "has changed");
 
         let plan = aged(&plan_in(pause(dry_run(&body)).await.unwrap().1.confirm_with));
-        pause(confirming(&body, &plan)).await.unwrap();
+        let (_, first) = pause(confirming(&body, &plan)).await.unwrap();
         // The reply was lost.
         sleep(Duration::from_secs(1)).await;
-        pause(confirming(&body, &plan)).await.unwrap();
+        let (_, repeated) = pause(confirming(&body, &plan)).await.unwrap();
+        assert!(repeated.is_unchanged);
+        assert_eq!(groups.controls(&group).await.unwrap().controls, first.controls);
+
+        // A new plan extends the pause, which outdates an older one. Its end does not.
+        let longer = json!({"durationMs": 60_000});
+        let before_extension = plan_in(pause(dry_run(&longer)).await.unwrap().1.confirm_with);
+        let extension = plan_in(pause(dry_run(&body)).await.unwrap().1.confirm_with);
+        assert!(!pause(confirming(&body, &extension)).await.unwrap().1.is_unchanged);
+        assert_outdated(pause(confirming(&longer, &before_extension)).await, "has changed");
+        let before_end = plan_in(pause(dry_run(&longer)).await.unwrap().1.confirm_with);
+        sleep(Duration::from_secs(6)).await;
+        pause(confirming(&longer, &before_end)).await.unwrap();
     });
 }
 
