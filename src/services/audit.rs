@@ -29,6 +29,11 @@ impl AuditLog {
         AuditLog { trail, recent: Mutex::default(), dropped: Mutex::default() }
     }
 
+    /// Returns whether the log also has the entries of the other instances.
+    pub(crate) fn is_shared(&self) -> bool {
+        self.trail.is_some()
+    }
+
     /// Counts a refusal that gets no entry. Returns whether it is the first since [`Self::take_dropped`].
     pub(crate) fn count_dropped(&self, list: AuditList) -> bool {
         let mut dropped = self.dropped.lock();

@@ -99,6 +99,18 @@ pub struct GroupMark {
     pub length: u64,
     /// The [`fingerprint`] of the skips that an owner has yet to carry out.
     pub open_skips: String,
+    /// Who has requested such a change since the plan, if the audit log tells. A caller cannot set it.
+    #[serde(skip)]
+    pub changed_by: Option<ChangedBy>,
+}
+
+/// The requester of the skips, redrives and purges that a group has had since a plan.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ChangedBy {
+    /// An operator has requested one, which outdates the plan.
+    Operator,
+    /// Applications have requested all of them, so they are traffic.
+    Applications,
 }
 
 /// Returns a short hash of `facts`, which is never empty.

@@ -8,6 +8,7 @@ use rsc_protocol::admin::{CreateGroupRequest, CreateStreamRequest, DeleteGroupRe
 use rsc_protocol::{ErrorCode, GroupKey};
 use serde_json::json;
 
+use super::audit::attribute_changes;
 use crate::auth::Streams;
 use crate::http::error::ApiError;
 use crate::http::extract::body::JsonBody;
@@ -113,8 +114,9 @@ pub(crate) async fn delete(
     http: HttpRequest,
     GroupPath(group): GroupPath,
     state: Data<AppState>,
-    JsonBody(request): JsonBody<DeleteGroupRequest>,
+    JsonBody(mut request): JsonBody<DeleteGroupRequest>,
 ) -> Result<HttpResponse, ApiError> {
+    attribute_changes(&state, group.stream_prefix(), request.plan.as_mut()).await;
     let response = state.coordinator.groups().delete(&group, request).await?;
     if !response.dry_run {
         record_change(&http, &response, ());

@@ -13,6 +13,7 @@ use rsc_protocol::selection::Selection;
 use rsc_protocol::streams::{DeadLetterRequest, DeleteStreamRequest, RetentionRequest};
 use serde_json::{Value, json};
 
+use super::audit::attribute_changes;
 use crate::auth::Streams;
 use crate::http::error::ApiError;
 use crate::http::extract::body::JsonBody;
@@ -63,8 +64,9 @@ pub(crate) async fn set_retention(
     http: HttpRequest,
     StreamPath(prefix): StreamPath,
     state: Data<AppState>,
-    JsonBody(request): JsonBody<RetentionRequest>,
+    JsonBody(mut request): JsonBody<RetentionRequest>,
 ) -> Result<HttpResponse, ApiError> {
+    attribute_changes(&state, &prefix, request.plan.as_mut()).await;
     let (previous, response) = state.coordinator.data().set_retention(&prefix, request).await?;
     record_change(&http, json!(previous), json!(response.retention()));
     Ok(json_response(HttpResponse::Ok(), &response))
@@ -75,8 +77,9 @@ pub(crate) async fn delete(
     http: HttpRequest,
     StreamPath(prefix): StreamPath,
     state: Data<AppState>,
-    JsonBody(request): JsonBody<DeleteStreamRequest>,
+    JsonBody(mut request): JsonBody<DeleteStreamRequest>,
 ) -> Result<HttpResponse, ApiError> {
+    attribute_changes(&state, &prefix, request.plan.as_mut()).await;
     let response = state.coordinator.data().delete_stream(&prefix, request).await?;
     record_change(&http, &response, ());
     Ok(json_response(HttpResponse::Ok(), &response))

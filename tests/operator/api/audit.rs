@@ -156,6 +156,26 @@ async fn redis_sink_survives_restart() {
 }
 
 #[tokio::test]
+async fn skip_of_an_application_does_not_outdate_a_plan() {
+    let redis = RedisServer::start();
+    let daemon = Daemon::redis(&redis).secure(&format!("{USERS}[audit]\nsink = 'redis'\n")).start();
+    let api = daemon.api().with_basic_auth("ops", "pw-ops");
+    Stream::create(&api, "orders", 1, &["billing"]).await;
+    redis.exec(&["XADD", "orders:0", "*", "rsc-key", "k"]);
+    let path = "/coord/v1/streams/orders/retention";
+    let mut retention = json!({"windowMs": 1_000, "requestedBy": "ops", "reason": "r", "dryRun": true});
+    let plan = api.post(path, &retention).await.success();
+
+    let application = daemon.api().with_basic_auth("app", "pw-app");
+    let skip = json!({"key": "k", "backlog": true, "requestedBy": "app"});
+    application.post("/coord/v1/streams/orders/groups/billing/skip", &skip).await.success();
+
+    retention["dryRun"] = false.into();
+    retention["plan"] = plan["confirmWith"]["plan"].clone();
+    assert_eq!(api.post(path, &retention).await.success()["windowMs"], 1_000);
+}
+
+#[tokio::test]
 async fn sink_failure_is_logged_and_does_not_block_mutation() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).secure(&format!("{USERS}[audit]\nsink = 'redis'\n")).start();

@@ -93,6 +93,28 @@ async fn seek_gives_up_nothing_beyond_its_plan_and_outdates_others() {
 }
 
 #[tokio::test]
+async fn discard_that_has_ended_outdates_a_retention_plan() {
+    let fixture = Fixture::new().await;
+    let shards = ["orders:0", "orders:1"];
+    for shard in shards {
+        fixture.exec(&format!("XADD {shard} 1-1 rsc-key k"));
+        fixture.exec(&format!("XGROUP SETID {shard} mail $"));
+    }
+    let path = format!("{STREAM}/retention");
+    let retention = fixture.plan("POST", &path, json!({"windowMs": 0})).await;
+    assert_eq!(retention.plan["trimmable"], 0);
+
+    let discard = json!({"key": "k", "backlog": true, "discard": true});
+    fixture.send("POST", &format!("{BILLING}/skip"), discard).await.success();
+    // An owner carries it out.
+    for shard in shards {
+        fixture.exec(&format!("XGROUP SETID {shard} billing $"));
+    }
+    retention.expect_outdated("has had a skip").await;
+    fixture.plan("POST", &path, json!({"windowMs": 0})).await.confirm().await.success();
+}
+
+#[tokio::test]
 async fn stream_deletion_covers_only_the_groups_and_messages_of_its_plan() {
     let fixture = Fixture::new().await;
     let api = fixture.daemon.api();

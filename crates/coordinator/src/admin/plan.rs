@@ -15,7 +15,7 @@ use rsc_protocol::envelope::dead_letter::SKIPPED_BY;
 use rsc_protocol::key_requests::KeyRequest;
 use rsc_protocol::keys::dead_letter_key;
 use rsc_protocol::monitoring::EntryId;
-use rsc_protocol::plan::{GroupMark, PlanLimit, fingerprint};
+use rsc_protocol::plan::{ChangedBy, GroupMark, PlanLimit, fingerprint};
 use rsc_store::{MessageRange, MessageStore, StoreError, StreamMessage, report_progress};
 use serde_json::Value;
 
@@ -89,7 +89,11 @@ pub(crate) async fn check_marks(storage: &Storage, groups: &[&Group], confirmed:
     let Some(messages) = storage.store.message_store() else { return Ok(()) };
     for group in groups {
         let Some(mark) = confirmed.state.marks.get(group.key.consumer_group()) else { continue };
-        let change = change_since(messages, group, mark).await;
+        let change = match mark.changed_by {
+            Some(ChangedBy::Operator) => Ok(Some("has had a skip, redrive or purge")),
+            Some(ChangedBy::Applications) => Ok(None),
+            None => change_since(messages, group, mark).await,
+        };
         if let Some(change) = change.map_err(|error| failed(&error, group.key.stream_prefix()))? {
             return Err(CommandError::PlanOutdated { subject: format!("group {}", group.key), change }.into());
         }
@@ -105,7 +109,7 @@ async fn read_mark(messages: &dyn MessageStore, group: &Group) -> Result<GroupMa
     let page = messages.preview_stream(&key, &newest).await?;
     let last_id = page.messages.first().map_or(EntryId::MIN, |letter| letter.id);
     let open_skips = fingerprint_open_skips(messages, group).await?;
-    Ok(GroupMark { last_id, length, open_skips })
+    Ok(GroupMark { last_id, length, open_skips, changed_by: None })
 }
 
 /// Describes the admin change that `group` has had since `mark`, if any.
