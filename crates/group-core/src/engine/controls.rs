@@ -75,6 +75,7 @@ impl ControlChange {
             }
             Self::StartSeek(seek) => match &controls.seek {
                 Some(running) if running.seek_id == seek.seek_id => {}
+                Some(running) if running.moved_at.is_some() => return Err(ControlError::SeekEnding),
                 Some(_) => return Err(ControlError::SeekRunning),
                 None => {
                     check_seekable(group, &seek.shards())?;

@@ -53,6 +53,8 @@ pub enum ControlError {
     UnknownShards(ShardSet),
     #[error("a seek is in progress")]
     SeekRunning,
+    #[error("its cursors have just been moved, by a seek or to its start position")]
+    SeekEnding,
     #[error("no seek is in progress")]
     NoSeek,
     #[error("its wait has ended, or its stream was resized or its cursors moved in the meantime")]
@@ -125,7 +127,7 @@ impl CommandError {
                 ControlError::Correcting => ErrorCode::MetadataSyncInProgress,
                 ControlError::TimeoutBelowLease { .. } => ErrorCode::InvalidRequest,
                 ControlError::UnknownShards(_) | ControlError::NoSeek => ErrorCode::NotFound,
-                ControlError::SeekRunning => ErrorCode::SeekInProgress,
+                ControlError::SeekRunning | ControlError::SeekEnding => ErrorCode::SeekInProgress,
                 ControlError::NotWaiting => ErrorCode::GroupNotWaiting,
                 ControlError::ShardsBeingDeleted(_) => ErrorCode::ActiveMigrationExists,
             },
@@ -170,6 +172,7 @@ impl CommandError {
             Self::Control { cause, .. } => match cause {
                 ControlError::Correcting => "try again after its members have synchronised",
                 ControlError::SeekRunning => "wait for it to finish, or cancel it",
+                ControlError::SeekEnding => "try again in a few seconds",
                 ControlError::ShardsBeingDeleted(_) => "seek only the other shards",
                 _ => return None,
             },
