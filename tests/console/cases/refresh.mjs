@@ -95,4 +95,26 @@ export default async function ({ page, url, ask }) {
     if (await offer.isVisible()) await offer.click();
     return (await page.locator(".tab:visible .messages").innerText({ timeout: 1_000 })).includes("newcomer");
   });
+
+  // One slow reply does not delay the next read, and a view that is old says so.
+  const throttle = await page.evaluateHandle(async () => new (await import("/console/live.js")).Throttle(() => {}));
+  await throttle.evaluate((view) => view.run(async () => {}));
+  const slowRead = await throttle.evaluateHandle((view) => {
+    const reply = Promise.withResolvers();
+    return { reply, done: view.run(() => reply.promise) };
+  });
+  await page.clock.fastForward(11_000);
+  const readIfDue = () =>
+    throttle.evaluate(async (view) => {
+      let hasRead = false;
+      await view.runIfDue(async () => (hasRead = true));
+      return { hasRead, isOld: view.notice.textContent.startsWith("Out of date") };
+    });
+  assert.deepEqual(await readIfDue(), { hasRead: false, isOld: true });
+  await slowRead.evaluate(({ reply, done }) => {
+    reply.resolve();
+    return done;
+  });
+  await page.clock.fastForward(3_000);
+  assert.deepEqual(await readIfDue(), { hasRead: true, isOld: false });
 }

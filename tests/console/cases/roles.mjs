@@ -57,4 +57,10 @@ export default async function ({ page, url, until }) {
   await page.getByLabel("Requests of").selectOption("applications");
   await page.locator(".audit").getByText("streams/intruder").waitFor();
   assert.equal(await page.locator(".audit tbody tr").count(), 1);
+
+  // The outcome of the resume has stayed across pages, but the next user must not see it.
+  assert.equal(await page.locator(".outcome").count(), 1);
+  await page.getByRole("button", { name: "Log out" }).click();
+  await page.getByLabel("Password").waitFor();
+  assert.equal(await page.locator(".outcome").count(), 0);
 }
