@@ -223,6 +223,10 @@ fn seek_waits_for_owners_and_holds_and_grants_only_when_finished() {
     apply(&mut fixture, ControlChange::CursorsMoved("earlier".into()));
     assert!(fixture.group().unmoved_seek().is_some());
     apply(&mut fixture, ControlChange::CursorsMoved("s".into()));
+    let Some(Reply::Rejected(error)) = fixture.run(&[Command::Control(seek("other").into())]).pop() else {
+        panic!("a second seek was accepted");
+    };
+    assert_eq!(error.hint(), Some("try again in a few seconds"));
     apply(&mut fixture, ControlChange::FinishSeek(unmoved));
     assert_eq!(assigned(&m.heartbeat(&mut fixture)), [1]);
     let moved = fixture.group().ready_seek().unwrap().clone();
