@@ -75,6 +75,9 @@ pub struct PlanBasis {
     /// The [`fingerprint`] of the operation and of the state that only administrators change. Empty if
     /// this version cannot read the plan.
     pub fingerprint: String,
+    /// The end and the [`fingerprint`] of each pause that ends by itself, which is no admin change.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub timed_pauses: BTreeSet<(Timestamp, String)>,
     /// For a plan that removes messages, the mark of each group by its name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub marks: BTreeMap<String, GroupMark>,
@@ -96,6 +99,18 @@ pub struct GroupMark {
     pub length: u64,
     /// The [`fingerprint`] of the skips that an owner has yet to carry out.
     pub open_skips: String,
+    /// Who has requested such a change since the plan, if the audit log tells. A caller cannot set it.
+    #[serde(skip)]
+    pub changed_by: Option<ChangedBy>,
+}
+
+/// The requester of the skips, redrives and purges that a group has had since a plan.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ChangedBy {
+    /// An operator has requested one, which outdates the plan.
+    Operator,
+    /// Applications have requested all of them, so they are traffic.
+    Applications,
 }
 
 /// Returns a short hash of `facts`, which is never empty.
@@ -117,6 +132,13 @@ fn decode_basis<'de, D: Deserializer<'de>>(deserializer: D) -> Result<PlanBasis,
 }
 
 impl PlanBasis {
+    /// Returns whether the `current` state differs from this one by more than the pauses that have run out.
+    #[must_use]
+    pub fn differs_from(&self, current: &PlanBasis) -> bool {
+        let running = self.timed_pauses.iter().filter(|(until, _)| *until > current.read_at);
+        self.fingerprint != current.fingerprint || running.ne(&current.timed_pauses)
+    }
+
     /// Returns whether the plan is too old at `now`. A clock that has jumped back does not prolong it.
     #[must_use]
     pub fn has_expired(&self, now: Timestamp) -> bool {

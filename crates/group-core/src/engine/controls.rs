@@ -49,6 +49,7 @@ impl ControlChange {
                 controls.rebalance_timeout_ms = rebalance_timeout_ms.or(controls.rebalance_timeout_ms);
                 check_timing(controls, defaults)?;
             }
+            Self::Pause(pause) if controls.pauses.contains(pause) => {}
             Self::Pause(pause) => {
                 match &pause.shards {
                     Some(shards) => {
@@ -74,6 +75,7 @@ impl ControlChange {
             }
             Self::StartSeek(seek) => match &controls.seek {
                 Some(running) if running.seek_id == seek.seek_id => {}
+                Some(running) if running.moved_at.is_some() => return Err(ControlError::SeekEnding),
                 Some(_) => return Err(ControlError::SeekRunning),
                 None => {
                     check_seekable(group, &seek.shards())?;

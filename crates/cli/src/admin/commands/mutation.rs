@@ -15,12 +15,9 @@ use crate::admin::prompt::confirm;
 
 pub(super) const WOULD_BE_REJECTED: &str = "the request would be rejected";
 const UNLIMITED_WARNING: &str = "warning: the coordinator will not limit the change to this plan";
-const OLD_COORDINATOR_HINT: &str = "the plan was accepted, so its confirmation has probably reached a \
-     coordinator of version 0.10, which cannot limit a change to a plan; nothing was changed, so run the \
-     command again once all coordinators are upgraded";
-/// How often a command plans without asking anyone. Behind a load balancer, each confirmation can reach a
-/// coordinator of another version than its plan did.
-const MAX_UNASKED_PLANS: u32 = 5;
+const MAX_PLANS: u32 = 5;
+const OUTDATED_HINT: &str = "run the command again, and during an upgrade connect to one coordinator \
+     instead of a load balancer";
 
 /// A request without its `requestedBy`, `reason` and `dryRun` fields.
 pub(super) struct Mutation<'a> {
@@ -128,40 +125,52 @@ impl Mutation<'_> {
         change: &ChangeArguments,
         review: impl Fn(P) -> CommandResult<Outcome>,
     ) -> CommandResult<Planned<T>> {
-        let mut unasked_plans = 0;
+        let mut plans = 0;
         loop {
+            plans += 1;
             let plan = self.plan(client, change).await?;
             let outcome = review(plan.value)?;
             if outcome.is_empty {
                 return Ok(Planned::Empty { outcome, response: plan.text });
             }
             let confirm_with: Map<String, Value> = field_of(&plan.text, "confirmWith");
-            if outcome.is_harmless {
-                unasked_plans += 1;
-            } else {
+            if !outcome.is_harmless {
                 let is_limited = outcome.names_its_target || !confirm_with.is_empty();
                 let mut summary = outcome.into_summary(&plan.text);
                 summary.extend((!is_limited).then(|| UNLIMITED_WARNING.to_owned()));
                 confirm(&summary)?;
             }
-            let has_new_field = confirm_with.contains_key("plan");
             let mut body = self.body.clone();
             for (name, value) in confirm_with {
                 body[name] = value;
             }
             let confirmed = Mutation { method: self.method.clone(), path: self.path, body };
-            match confirmed.request(client, change, false).await {
-                Err(error)
-                    if error.code == Some(ErrorCode::PlanOutdated) && unasked_plans < MAX_UNASKED_PLANS =>
-                {
-                    print_line(&escaped(&error.message));
-                }
-                Err(error) if has_new_field && error.code == Some(ErrorCode::InvalidRequest) => {
-                    return Err(error.with_hint(OLD_COORDINATOR_HINT));
-                }
-                result => return result.map(Planned::Sent),
+            match confirmed.send_until_accepted(client, change, plans).await {
+                Err(error) if error.code != Some(ErrorCode::PlanOutdated) => return Err(error),
+                Err(error) if plans == MAX_PLANS => return Err(error.with_hint(OUTDATED_HINT)),
+                Err(error) => print_line(&escaped(&error.message)),
+                Ok(response) => return Ok(Planned::Sent(response)),
             }
         }
+    }
+
+    /// Sends a confirmation up to `attempts` times, while it gets `PLAN_OUTDATED`, which changes nothing.
+    ///
+    /// A coordinator refuses the plan of another version, and a load balancer that takes turns would send
+    /// every plan to one version and every first confirmation to the other.
+    async fn send_until_accepted<T: DeserializeOwned>(
+        &self,
+        client: &Client,
+        change: &ChangeArguments,
+        attempts: u32,
+    ) -> CommandResult<ResponseBody<T>> {
+        for _ in 1..attempts {
+            match self.request(client, change, false).await {
+                Err(error) if error.code == Some(ErrorCode::PlanOutdated) => {}
+                result => return result,
+            }
+        }
+        self.request(client, change, false).await
     }
 
     /// Sends the request, or its dry run with `--dry-run`, and prints the response.
@@ -204,15 +213,7 @@ impl Mutation<'_> {
         body["requestedBy"] = change.requested_by(client.user()).into();
         body["reason"] = change.reason.clone().into();
         body["dryRun"] = dry_run.into();
-        client.mutate(self.method.clone(), self.path, &self.query(), &body).await
-    }
-
-    /// Returns the query that makes version 0.10 reject a plan that it would otherwise ignore.
-    fn query(&self) -> Vec<(&'static str, String)> {
-        let names_group_or_member =
-            matches!(self.path, ["streams", _, "groups", _] | ["streams", _, "groups", _, "members", _]);
-        let needs_parameter = names_group_or_member && self.body.get("plan").is_some();
-        if needs_parameter { vec![("withPlan", "true".to_owned())] } else { Vec::new() }
+        client.mutate(self.method.clone(), self.path, &body).await
     }
 }
 
