@@ -127,9 +127,11 @@ pub struct ErasureResult {
 pub struct ErasureHolder {
     /// The Redis key of the shard or the dead-letter stream.
     pub stream_key: String,
+    /// The shard, or `null` for a dead-letter stream.
+    pub shard_index: Option<u32>,
     /// The group's name.
     pub consumer_group: String,
-    /// The oldest of the messages.
+    /// One of the messages that is known to be in a handler, or else the oldest.
     pub id: EntryId,
     /// The reason and its cure, as text for a person.
     pub cause: String,

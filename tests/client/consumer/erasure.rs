@@ -74,7 +74,7 @@ async fn running_call_is_named_and_prevents_success() {
     wait_until("the call is reported", async || mailbox(&redis).contains("RUNNING")).await;
 
     let run = erase(&daemon, "--key secret").await;
-    let cause = format!("a call is still running for {} in member \"a\"", ids[0]);
+    let cause = format!("message {}@0: a call is still running in member \"a\"", ids[0]);
     assert!(run.code == 1 && run.stdout.contains(&cause) && run.stderr.contains("incomplete"), "{run:?}");
     let audit = daemon.api().get("/coord/v1/monitoring/audit").await.success();
     assert_eq!(audit["entries"][0]["entry"]["outcome"], "UNKNOWN");

@@ -1,7 +1,9 @@
 //! `rsc erase` on a stream without consumers.
 
+use rsc_protocol::GroupKey;
 use rsc_protocol::erasure::EraseResponse;
-use rsc_testkit::Stream;
+use rsc_protocol::keys::{fence_key, mailbox_key};
+use rsc_testkit::{Member, Stream};
 use serde_json::{Value, json};
 
 use super::Fixture;
@@ -13,6 +15,12 @@ impl Fixture {
     fn last_values(&self, key: &str) -> Vec<String> {
         let entries: Vec<(String, Vec<String>)> = self.redis.query(&["XRANGE", key, "-", "+"]);
         entries.into_iter().map(|(_, mut fields)| fields.pop().unwrap()).collect()
+    }
+
+    /// Makes the member `m`, which only sends a heartbeat, the owner of all shards in `group`.
+    async fn add_silent_owner(&self, group: &str) {
+        let group = GroupKey::new("orders", group).unwrap();
+        Member::without_instance_id(&self.daemon.api(), &group, "m").heartbeat().await;
     }
 
     /// Sends one step of erasing the key `k`, with further `fields`.
@@ -98,4 +106,40 @@ async fn key_field_comes_before_the_routing_key_and_a_full_redis_is_no_obstacle(
     let erased = ["erased 3 messages and 1 dead letter"];
     fixture.expect("erase orders --key 7 --key-field customer --reason r", 0, &erased).await;
     assert_eq!(fixture.last_values("orders:1"), ["8"]);
+}
+
+/// The cases share one test, because the erasure waits 10 s for them.
+#[tokio::test]
+async fn names_the_calls_and_members_that_may_still_have_a_message() {
+    let fixture = Fixture::new().await;
+    fixture.exec("XADD orders:0 1-0 rsc-key k");
+    fixture.exec("XADD orders:1 2-0 rsc-key k");
+
+    // The call for 1-0 has timed out, and someone has acknowledged its message.
+    fixture.add_silent_owner("billing").await;
+    fixture.exec("XGROUP SETID orders:0 billing 1-0");
+    let row = json!({"id": "1-0", "state": "OVERDUE", "key": "k", "attempts": 1, "queueLength": 1});
+    let report = json!({"memberId": "m", "keyList": "COMPLETE", "keys": [row]});
+    fixture.exec(&format!("HSET {} report {report}", mailbox_key("orders", 0, "billing")));
+
+    // The call for 2-0 runs in the shard's former owner.
+    fixture.exec("XREADGROUP GROUP billing former STREAMS orders:1 >");
+    let fence = fence_key("orders", 1);
+    let records = json!({"r": {"memberId": "former", "leaseMs": 60_000, "stamp": "s"}});
+    let keys = json!({"r": [{"keyHash": 1, "ids": ["2-0"]}]});
+    fixture.exec(&format!("HSET {fence} retained:billing {records} retained-keys:billing {keys}"));
+
+    // A member of the deleted group has read 2-0, and still has its lease.
+    fixture.add_silent_owner("mail").await;
+    fixture.exec("XREADGROUP GROUP mail m STREAMS orders:1 >");
+    fixture.expect("delete orders mail --force --reason r", 0, &[]).await;
+
+    let expected = [
+        "erased 0 messages and 0 dead letters from stream orders, and could not erase 2 messages",
+        "group billing still has message 1-0@0: a call is still running in member \"m\"",
+        "group billing still has message 2-0@1: a call is still running in member \"former\"",
+        "group mail still has message 2-0@1: the group is deleted",
+    ];
+    fixture.expect("erase orders --key k --reason r", 1, &expected).await;
+    assert_eq!((fixture.length("orders:0"), fixture.length("orders:1")), (1, 1));
 }

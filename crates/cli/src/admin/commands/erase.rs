@@ -148,16 +148,24 @@ fn describe(arguments: &EraseArguments, response: &EraseResponse) -> Vec<String>
     let verb = if response.dry_run { "would erase" } else { "erased" };
     let messages = pluralize(result.messages, "message");
     let dead_letters = pluralize(result.dead_letters, "dead letter");
-    let mut lines = vec![format!("{verb} {messages} and {dead_letters} from stream {stream}")];
+    let mut summary = format!("{verb} {messages} and {dead_letters} from stream {stream}");
+    if result.remaining > 0 {
+        summary.push_str(&format!(", and could not erase {}", pluralize(result.remaining, "message")));
+    }
+    let mut lines = vec![summary];
     if arguments.prefix.is_some() && !result.keys.is_empty() {
         let keys: Vec<String> = result.keys.iter().map(key_text).collect();
-        lines.push(format!("- the keys include {}", keys.join(", ")));
+        lines.push(format!("- the matching keys include {}", keys.join(", ")));
     }
     if result.reports > 0 {
         lines.push(format!("- {verb} their keys and errors from {}", pluralize(result.reports, "report")));
     }
-    for ErasureHolder { stream_key, consumer_group, id, cause } in &result.holders {
-        lines.push(format!("- group {consumer_group} still has {stream_key} {id}: {cause}"));
+    for ErasureHolder { stream_key, shard_index, consumer_group, id, cause } in &result.holders {
+        let entry = match shard_index {
+            Some(shard) => format!("message {id}@{shard}"),
+            None => format!("dead letter {id} of {stream_key}"),
+        };
+        lines.push(format!("- group {consumer_group} still has {entry}: {cause}"));
     }
     lines
 }

@@ -2,6 +2,9 @@
 //!
 //! A pending message may be in a consumer's memory. Only the shard's owner can drop it there, so it gets a
 //! request. The coordinator acknowledges the message itself only in a shard that is free.
+//!
+//! A call keeps its message pending until it ends, also after its timeout. If another client acknowledges the
+//! message meanwhile, only the owner's report shows the call.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,7 +16,7 @@ use rsc_protocol::erasure::ErasureHolder;
 use rsc_protocol::key_requests::{BacklogRequest, Disposal, KeyRequest};
 use rsc_protocol::keys::fence_key;
 use rsc_protocol::monitoring::EntryId;
-use rsc_protocol::{ErrorCode, GroupKey};
+use rsc_protocol::{ErrorCode, GroupKey, shell_command};
 use rsc_store::{PendingIn, ReadResult};
 use tokio::time::Instant;
 
@@ -52,8 +55,14 @@ impl Step {
         let mut free: Vec<PendingIn> = Vec::new();
         let mut progress_at = Instant::now();
         loop {
-            let kept = self.data.storage.messages()?.erase(&key, fence.as_deref(), &ids, &free).await;
-            let kept = kept.map_err(failed("erase messages", &key))?;
+            let mut kept = self.acknowledged_in_calls(source, &ids).await?;
+            let is_in_no_call = |id: &EntryId| kept.iter().all(|group| !group.ids.contains(id));
+            let deletable: Vec<EntryId> = ids.iter().copied().filter(is_in_no_call).collect();
+            if !deletable.is_empty() {
+                let store = self.data.storage.messages()?;
+                let pending = store.erase(&key, fence.as_deref(), &deletable, &free).await;
+                kept.extend(pending.map_err(failed("erase messages", &key))?);
+            }
             let kept_ids: BTreeSet<EntryId> = kept.iter().flat_map(|group| &group.ids).copied().collect();
             if kept_ids.is_empty() {
                 return Ok(0);
@@ -83,7 +92,7 @@ impl Step {
             let is_late = self.data.must_stop(self.deadline + MAX_DURATION);
             if is_known || is_late || progress_at.elapsed() >= MAX_STALL {
                 for (pending, consumers) in &holders {
-                    self.list_holder(&key, pending, consumers).await?;
+                    self.list_holder(source, pending, consumers).await?;
                 }
                 return Ok(ids.len());
             }
@@ -91,6 +100,33 @@ impl Step {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         }
+    }
+
+    /// Returns those of `ids` that a group has acknowledged, although its owner still reports a call for them.
+    async fn acknowledged_in_calls(&self, source: &Source, ids: &[EntryId]) -> Result<Vec<PendingIn>> {
+        let Source::Shard(shard) = *source else { return Ok(Vec::new()) };
+        let mut in_calls = Vec::new();
+        for key in &self.groups {
+            let view = self.data.storage.messages()?.pending(key, shard, ids).await;
+            let view = view.map_err(failed("read pending messages", &self.prefix))?;
+            let Some(report) = view.report else { continue };
+            let mut running = ids.to_vec();
+            running.retain(|id| {
+                !view.entries.contains_key(id)
+                    && report.keys.iter().any(|row| row.id == *id && row.state.is_in_handler())
+            });
+            if running.is_empty() {
+                continue;
+            }
+            // A former owner's last report stays, whatever has become of its calls.
+            let name = key.consumer_group();
+            let Consumers::Members(group, _) = self.consumers_of(source, name).await? else { continue };
+            let owner = group.owners().get(&shard).copied();
+            if owner.is_some_and(|owner| report.is_from(owner, group.instance_id_of(owner))) {
+                in_calls.push(PendingIn { consumer_group: name.to_owned(), owner: Vec::new(), ids: running });
+            }
+        }
+        Ok(in_calls)
     }
 
     /// The caller must have read the group's owner from the fence before this.
@@ -153,46 +189,80 @@ impl Step {
         listed.any(|holder| holder.stream_key == stream_key && holder.consumer_group == consumer_group)
     }
 
-    async fn list_holder(&self, stream_key: &str, pending: &PendingIn, consumers: &Consumers) -> Result<()> {
-        let Some(&id) = pending.ids.first() else { return Ok(()) };
-        if self.is_listed(stream_key, &pending.consumer_group) {
+    async fn list_holder(&self, source: &Source, pending: &PendingIn, consumers: &Consumers) -> Result<()> {
+        let Some(&oldest) = pending.ids.first() else { return Ok(()) };
+        let stream_key = source.key(&self.prefix);
+        if self.is_listed(&stream_key, &pending.consumer_group) {
             return Ok(());
         }
-        let cause = match consumers {
-            Consumers::Members(group, shard) => self.why_members_keep(group, *shard, &pending.ids).await?,
+        let (id, cause) = match consumers {
+            Consumers::Members(group, shard) => match self.find_call(group, *shard, &pending.ids).await? {
+                Some((id, member)) => {
+                    (id, format!("a call is still running in member {member:?}; wait for it"))
+                }
+                None => (oldest, self.why_owner_keeps(group, *shard).await?),
+            },
             Consumers::FormerMembers => {
-                "it is deleted, but its members may still be running; wait for their leases".to_owned()
+                let cause =
+                    "the group is deleted, but its members may still be running; wait for their leases";
+                (oldest, cause.to_owned())
             }
             Consumers::Gone | Consumers::Unknown => {
-                "its consumers cannot be told, because the coordinator does not manage the group or cannot \
-                 read its metadata; have them acknowledge the messages"
-                    .to_owned()
+                let cause = "its consumers cannot be told, because the coordinator does not manage the group or \
+                             cannot read its metadata; have them acknowledge the messages";
+                (oldest, cause.to_owned())
             }
+        };
+        let shard_index = match source {
+            Source::Shard(shard) => Some(*shard),
+            Source::DeadLetters(_) => None,
         };
         let consumer_group = pending.consumer_group.clone();
         let mut progress = self.progress.lock();
         let holders = &mut progress.result.holders;
         if holders.len() < MAX_LISTED_HOLDERS {
-            holders.push(ErasureHolder { stream_key: stream_key.to_owned(), consumer_group, id, cause });
+            holders.push(ErasureHolder { stream_key, shard_index, consumer_group, id, cause });
         }
         Ok(())
     }
 
-    async fn why_members_keep(&self, group: &Group, shard: u32, ids: &[EntryId]) -> Result<String> {
+    /// Returns one of `ids` that is in a handler, and the member that runs it.
+    async fn find_call(
+        &self,
+        group: &Group,
+        shard: u32,
+        ids: &[EntryId],
+    ) -> Result<Option<(EntryId, String)>> {
+        // The owner reports a retained key as running too, although the call is in a former owner.
+        let records = retained::poll(&self.data.storage, &group.key, shard).await;
+        let records = records.map_err(failed("read retained keys", &self.prefix))?;
+        for (record, key) in records.running() {
+            if let Some(id) = key.ids.iter().find(|id| ids.contains(id)) {
+                return Ok(Some((*id, record.member_id.clone())));
+            }
+        }
+        let Some(owner) = group.owners().get(&shard).copied() else { return Ok(None) };
+        let report = self.data.storage.messages()?.blocked(&group.key, shard).await;
+        let report = report.map_err(failed("read blocked keys", &self.prefix))?;
+        let report = report.filter(|report| report.is_from(owner, group.instance_id_of(owner)));
+        let rows = report.map(|report| report.keys).unwrap_or_default();
+        let running = rows.iter().find(|row| row.state.is_in_handler() && ids.contains(&row.id));
+        Ok(running.map(|row| (row.id, owner.to_owned())))
+    }
+
+    /// Returns the cause for pending messages of which none is known to be in a handler.
+    async fn why_owner_keeps(&self, group: &Group, shard: u32) -> Result<String> {
         let Some(owner) = group.owners().get(&shard).copied() else {
             return Ok("a call may still be running in the shard's former owner; wait for it".to_owned());
         };
-        let report = self.data.storage.messages()?.blocked(&group.key, shard).await;
-        let report = report.map_err(failed("read blocked keys", &self.prefix))?;
+        // Only the report is needed, so any key will do.
+        let report = self.data.read_key_view(&group.key, shard, b"").await?.report;
         if !follows_requests(group, owner, report.as_ref()) {
             return Ok(format!(
                 "member {owner:?} cannot be told, because its client follows no requests; stop it"
             ));
         }
-        let mut rows = report.iter().flat_map(|report| &report.keys);
-        Ok(match rows.find(|row| row.state.is_in_handler() && ids.contains(&row.id)) {
-            Some(row) => format!("a call is still running for {} in member {owner:?}; wait for it", row.id),
-            None => format!("member {owner:?} has not dropped the messages; see rsc pending"),
-        })
+        let command = shell_command("pending", &[self.prefix.as_str(), group.key.consumer_group()], "");
+        Ok(format!("member {owner:?} has not dropped the messages; see {command}"))
     }
 }
