@@ -3,7 +3,7 @@
 use rsc_protocol::GroupKey;
 use rsc_protocol::erasure::EraseResponse;
 use rsc_protocol::keys::{fence_key, mailbox_key};
-use rsc_testkit::{Member, Stream};
+use rsc_testkit::{Member, Stream, wait_until};
 use serde_json::{Value, json};
 
 use super::Fixture;
@@ -21,6 +21,25 @@ impl Fixture {
     async fn add_silent_owner(&self, group: &str) {
         let group = GroupKey::new("orders", group).unwrap();
         Member::without_instance_id(&self.daemon.api(), &group, "m").heartbeat().await;
+    }
+
+    /// Adds the message `1-0` of the customer 7 to shard 0, pending in a silent owner in `billing`.
+    async fn add_pending_message(&self) {
+        self.add_silent_owner("billing").await;
+        self.exec("XADD orders:0 1-0 customer 7");
+        self.exec("XREADGROUP GROUP billing m STREAMS orders:0 >");
+    }
+
+    async fn wait_for_skip_request(&self) {
+        let mailbox = mailbox_key("orders", 0, "billing");
+        let is_stored = async || self.redis.query::<bool>(&["HEXISTS", &mailbox, "requests"]);
+        wait_until("the owner has a request", is_stored).await;
+    }
+
+    /// Does what an owner in `group` does to skip the message of [`Self::add_pending_message`].
+    fn skip_pending_message(&self, group: &str) {
+        self.exec(&format!("XADD orders:{group}:dlq * rsc-stream orders:0 rsc-id 1-0 customer 7"));
+        self.exec(&format!("XACK orders:0 {group} 1-0"));
     }
 
     /// Sends one step of erasing the key `k`, with further `fields`.
@@ -142,4 +161,20 @@ async fn names_the_calls_and_members_that_may_still_have_a_message() {
     ];
     fixture.expect("erase orders --key k --reason r", 1, &expected).await;
     assert_eq!((fixture.length("orders:0"), fixture.length("orders:1")), (1, 1));
+}
+
+#[tokio::test]
+async fn erases_the_dead_letters_of_a_group_that_is_created_meanwhile() {
+    let fixture = Fixture::new().await;
+    fixture.add_pending_message().await;
+    let erased = ["erased 1 message and 2 dead letters"];
+    let erase = fixture.expect("erase orders --key 7 --key-field customer --reason r", 0, &erased);
+    let owners = async {
+        fixture.wait_for_skip_request().await;
+        fixture.expect("create orders late", 0, &[]).await;
+        fixture.skip_pending_message("late");
+        fixture.skip_pending_message("billing");
+    };
+    tokio::join!(erase, owners);
+    assert_eq!((fixture.length("orders:billing:dlq"), fixture.length("orders:late:dlq")), (0, 0));
 }

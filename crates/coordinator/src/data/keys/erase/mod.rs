@@ -196,9 +196,14 @@ impl Step {
             // A redrive holds the mutex, and may have read dead letters before this pass deleted them.
             let token = self.data.locks.lock(&self.prefix).await?;
             self.data.locks.unlock(&self.prefix, token).await;
+            let stream = Stream::load(&self.data.catalog, &self.prefix).await?;
             let mut progress = self.progress.lock();
             progress.found_before = Some(found);
             progress.finished.clear();
+            // A group that is newer than this step can have dead letters too, which only the next step searches.
+            if stream.keys.groups().any(|name| !self.stream.keys.has_group(name)) {
+                break;
+            }
         }
         Ok(false)
     }
