@@ -1,9 +1,12 @@
 //! `rsc erase` on a stream without consumers.
 
+use std::process::Stdio;
+
 use rsc_protocol::GroupKey;
 use rsc_protocol::erasure::EraseResponse;
 use rsc_protocol::keys::{fence_key, mailbox_key};
-use rsc_testkit::{Member, Stream, wait_until};
+use rsc_testkit::{ChildGuard, Cli, Member, Stream, rsc_path, wait_until};
+use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use super::Fixture;
@@ -177,4 +180,27 @@ async fn erases_the_dead_letters_of_a_group_that_is_created_meanwhile() {
     };
     tokio::join!(erase, owners);
     assert_eq!((fixture.length("orders:billing:dlq"), fixture.length("orders:late:dlq")), (0, 0));
+}
+
+#[tokio::test]
+async fn interrupted_erasure_says_so_and_its_repeat_finds_the_skipped_message() {
+    let mut fixture = Fixture::new().await;
+    fixture.add_pending_message().await;
+    let command = "erase orders --key 7 --key-field customer --reason r";
+    let cli = Cli::for_daemon(&fixture.daemon);
+    let mut process = cli.command(&[&rsc_path()], &Vec::from_iter(command.split(' ')));
+    let mut child = ChildGuard::new(process.stderr(Stdio::piped()).spawn().unwrap());
+    fixture.wait_for_skip_request().await;
+
+    child.signal(Signal::INT);
+    let output = child.wait().await;
+    let advice = "is incomplete; run the same command again";
+    assert!(String::from_utf8_lossy(&output.stderr).contains(advice), "{output:?}");
+    assert_eq!(output.status.code(), Some(1));
+
+    // This ends the running step, so the owner follows its request while no erasure runs.
+    fixture.restart();
+    fixture.skip_pending_message("billing");
+    fixture.expect(command, 0, &["erased 1 message and 1 dead letter"]).await;
+    assert_eq!((fixture.length("orders:0"), fixture.length("orders:billing:dlq")), (0, 0));
 }

@@ -3,6 +3,7 @@
 use clap::builder::NonEmptyStringValueParser;
 use clap::{ArgGroup, Args};
 use reqwest::Method;
+use rsc_process::signals::Signals;
 use rsc_protocol::erasure::{EraseResponse, ErasureFields, ErasureHolder, ErasureResult};
 use rsc_protocol::monitoring::FieldText;
 use rsc_protocol::pluralize;
@@ -17,6 +18,8 @@ use crate::admin::output::format::escaped;
 use crate::admin::output::progress::Progress;
 use crate::admin::output::screen::Screen;
 use crate::admin::prompt::confirm;
+
+const CONTINUE_HINT: &str = "run the same command again to continue it";
 
 /// Erase the messages of one key, or of all keys with a prefix.
 ///
@@ -64,7 +67,16 @@ pub(crate) async fn erase(client: &Client, screen: &Screen, arguments: &EraseArg
         confirm(&summary)?;
         confirmed = plan.value.confirm_with;
     }
-    let response = run_steps(client, arguments, false, confirmed).await?;
+    // Until here, a signal ends the process, because nothing has been changed.
+    let mut signals = Signals::listen_as_service()
+        .map_err(|error| CommandError::failed(format!("failed to install signal handlers: {error}")))?;
+    let response = tokio::select! {
+        response = run_steps(client, arguments, false, confirmed) => response?,
+        () = signals.next() => {
+            let error = CommandError::failed("the erasure was interrupted, and is incomplete");
+            return Err(error.with_hint(CONTINUE_HINT));
+        }
+    };
     print(screen, arguments, &response)?;
     if response.value.is_complete {
         return Ok(());
@@ -95,7 +107,7 @@ async fn run_steps(
         let mutation = Mutation { method: Method::POST, path: &["streams", stream, "erase"], body };
         let mut response = match mutation.request::<EraseResponse>(client, change, dry_run).await {
             Err(error) if has_begun && !dry_run => {
-                return Err(error.with_hint("the erasure is incomplete, so run the command again"));
+                return Err(error.with_hint("the erasure is incomplete").with_hint(CONTINUE_HINT));
             }
             response => response?,
         };
