@@ -42,6 +42,8 @@ pub struct EraseResponse {
     pub dry_run: bool,
     /// Whether the erasure has succeeded: this was its last step, and no matching message remains.
     pub is_complete: bool,
+    /// Whether this was the last step, and nothing has matched.
+    pub is_unchanged: bool,
     /// The result of all steps so far.
     pub result: ErasureResult,
     /// Warnings to show before the caller confirms.
@@ -104,8 +106,11 @@ pub struct ErasureProgress {
 pub struct ErasureResult {
     /// The messages and dead letters that were compared.
     pub examined: u64,
-    /// How many of those the stream had at the first step.
+    /// The messages and dead letters that the stream had at the first step.
     pub total: u64,
+    /// How many of the compared ones have `keyField`, or `rsc-key` if the request names no field. If that is 0,
+    /// the field's name may be wrong.
+    pub with_key_field: u64,
     /// The matching messages in shards, apart from the remaining ones.
     pub messages: u64,
     /// The matching dead letters, apart from the remaining ones.

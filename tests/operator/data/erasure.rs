@@ -74,9 +74,10 @@ async fn erases_a_prefix_in_every_state_and_nothing_else() {
     fixture.expect("erase orders --prefix a7: --dry-run", 0, &plan).await;
     fixture.expect("erase orders --prefix a7 --dry-run", 0, &["4 messages", "such as \"a70\""]).await;
     fixture.expect("erase orders --key a7 --reason r", 0, &["nothing matches", "use --prefix"]).await;
-    fixture.expect("erase orders --prefix * --reason r", 0, &["nothing matches"]).await;
+    let nothing = fixture.rsc("erase orders --prefix * --reason r --output json").await.expect_success();
+    assert_eq!(nothing.json()["isUnchanged"], true);
     fixture.expect("erase orders --prefix a7:", 2, &["--reason is required"]).await;
-    fixture.expect("erase order --prefix a7: --reason r", 3, &["STREAM_NOT_FOUND"]).await;
+    fixture.expect("erase order --prefix a7: --reason r", 3, &["STREAM_NOT_FOUND", "see rsc streams"]).await;
     assert_eq!(fixture.length("orders:0"), 5);
 
     fixture
@@ -123,11 +124,14 @@ async fn key_field_comes_before_the_routing_key_and_a_full_redis_is_no_obstacle(
     }
     fixture.exec("XADD orders:mail:dlq * rsc-stream orders:1 rsc-id 1-0 rsc-field-key 7 customer 7");
     fixture.expect("erase orders --key 7 --dry-run", 2, &["name that field with --key-field"]).await;
+    let mistyped = ["nothing matches among 5 messages", "has the field \"custmer\""];
+    fixture.expect("erase orders --key 8 --key-field custmer --reason r", 3, &mistyped).await;
 
     fixture.exec("CONFIG SET maxmemory 1");
     let erased = ["erased 3 messages and 1 dead letter"];
     fixture.expect("erase orders --key 7 --key-field customer --reason r", 0, &erased).await;
     assert_eq!(fixture.last_values("orders:1"), ["8"]);
+    fixture.expect("erase orders --key 7 --key-field customer --reason r", 0, &["nothing matches"]).await;
 }
 
 /// The cases share one test, because the erasure waits 10 s for them.

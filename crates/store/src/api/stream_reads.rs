@@ -229,7 +229,9 @@ pub struct KeyMatches {
     pub messages: Vec<StreamMessage>,
     /// The number of entries that were examined.
     pub examined: u64,
-    /// The last of those entries.
+    /// How many of those have the filter's first field, with any value.
+    pub with_first_field: u64,
+    /// The last entry that was examined.
     pub last_examined: Option<EntryId>,
     /// Whether the range may have further entries.
     pub more: bool,

@@ -161,10 +161,11 @@ impl StreamReads for RedisStore {
         arguments.extend([filter.text.to_vec(), if filter.is_prefix { b"1" } else { b"0" }.to_vec()]);
         arguments.extend(filter.fields.iter().map(|name| name.as_bytes().to_vec()));
         let reply = self.run_bulk(&SCRIPTS.search, &[stream_key], &arguments).await?;
-        let [examined, last_examined, more, entries] = row(reply)?;
+        let [examined, with_first_field, last_examined, more, entries] = row(reply)?;
         Ok(KeyMatches {
             messages: parse_entries(entries)?,
             examined: number(examined)?,
+            with_first_field: number(with_first_field)?,
             last_examined: optional(last_examined, parse_id)?,
             more: number(more)? != 0,
         })

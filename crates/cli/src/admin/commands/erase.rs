@@ -4,7 +4,7 @@ use clap::builder::NonEmptyStringValueParser;
 use clap::{ArgGroup, Args};
 use reqwest::Method;
 use rsc_process::signals::Signals;
-use rsc_protocol::erasure::{EraseResponse, ErasureFields, ErasureHolder, ErasureResult};
+use rsc_protocol::erasure::{EraseResponse, ErasureFields, ErasureHolder};
 use rsc_protocol::monitoring::FieldText;
 use rsc_protocol::pluralize;
 use serde_json::json;
@@ -13,7 +13,7 @@ use super::mutation::{Mutation, print_warnings};
 use super::selection::{key_text, parse_base64_key, parse_key};
 use crate::admin::api::client::{Client, ResponseBody};
 use crate::admin::args::{ChangeArguments, CommonArguments};
-use crate::admin::error::{CommandError, CommandResult};
+use crate::admin::error::{CommandError, CommandResult, Exit};
 use crate::admin::output::format::escaped;
 use crate::admin::output::progress::Progress;
 use crate::admin::output::screen::Screen;
@@ -29,6 +29,9 @@ const CONTINUE_HINT: &str = "run the same command again to continue it";
 ///
 /// It succeeds only if no consumer can still start one of the messages. Otherwise it says which one has
 /// them, and fails. It is safe to repeat, also after an interruption.
+///
+/// If nothing matches, as in a repeat, it exits with 0, and --output json has "isUnchanged": true. If the
+/// stream has messages, and none of them has the --key-field, it exits with 3.
 #[derive(Args, Clone, Debug)]
 #[command(group = ArgGroup::new("keys").args(["key", "key_base64", "prefix"]).required(true))]
 pub struct EraseArguments {
@@ -59,11 +62,14 @@ pub(crate) async fn erase(client: &Client, screen: &Screen, arguments: &EraseArg
     let mut confirmed = None;
     if change.dry_run || change.needs_confirmation() {
         let plan = run_steps(client, arguments, true, None).await?;
-        if change.dry_run || is_empty(&plan.value.result) {
-            return print(screen, arguments, &plan);
+        if change.dry_run || plan.value.is_unchanged {
+            print(screen, arguments, &plan)?;
+            return check_key_field(arguments, &plan.value);
         }
         let mut summary = describe(arguments, &plan.value);
         summary.extend(plan.value.warnings.iter().map(|warning| format!("warning: {warning}")));
+        summary
+            .extend(check_key_field(arguments, &plan.value).err().map(|error| format!("warning: {error}")));
         confirm(&summary)?;
         confirmed = plan.value.confirm_with;
     }
@@ -79,7 +85,7 @@ pub(crate) async fn erase(client: &Client, screen: &Screen, arguments: &EraseArg
     };
     print(screen, arguments, &response)?;
     if response.value.is_complete {
-        return Ok(());
+        return check_key_field(arguments, &response.value);
     }
     let remaining = pluralize(response.value.result.remaining, "message");
     let message = format!("the erasure is incomplete: consumers may still have {remaining}");
@@ -139,14 +145,22 @@ fn print(
     Ok(())
 }
 
-fn is_empty(result: &ErasureResult) -> bool {
-    result.found() == 0 && result.reports == 0
+/// Fails if no message has the field of `--key-field`. A mistyped name would otherwise look like a success.
+fn check_key_field(arguments: &EraseArguments, response: &EraseResponse) -> CommandResult {
+    let result = &response.result;
+    match &arguments.key_field {
+        Some(field) if result.examined > 0 && result.with_key_field == 0 => {
+            let message = format!("no message of stream {} has the field {field:?}", arguments.stream);
+            Err(CommandError::new(Exit::NotFound, message).with_hint("check the name after --key-field"))
+        }
+        _ => Ok(()),
+    }
 }
 
 fn describe(arguments: &EraseArguments, response: &EraseResponse) -> Vec<String> {
     let stream = &arguments.stream;
     let result = &response.result;
-    if is_empty(result) {
+    if response.is_unchanged {
         let examined = pluralize(result.examined, "message");
         let mut lines = vec![format!("nothing matches among {examined} of stream {stream}")];
         if arguments.prefix.is_none() {

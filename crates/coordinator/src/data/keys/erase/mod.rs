@@ -142,7 +142,7 @@ impl Step {
             total += count;
         }
         if !stream.exists() && shards.is_empty() && total == 0 {
-            return Err(CoordinatorError::no_stream(&prefix));
+            return Err(CoordinatorError::no_stream(&prefix).with_hint("check its name, or see rsc streams"));
         }
         last_ids.retain(|_, last_id| *last_id > EntryId::MIN);
         let limit = request.until.unwrap_or(ErasureLimit { time, last_ids });
@@ -179,6 +179,7 @@ impl Step {
         Ok(EraseResponse {
             dry_run: self.dry_run,
             is_complete: is_last && !self.dry_run && result.remaining == 0,
+            is_unchanged: is_last && result.found() == 0 && result.reports == 0,
             result,
             warnings: self.coverage.selector.warning().into_iter().collect(),
             continue_with,
@@ -254,6 +255,8 @@ impl Step {
                 progress.finished.insert(name.clone());
             }
             progress.result.examined = progress.result.examined.saturating_add(page.examined);
+            progress.result.with_key_field =
+                progress.result.with_key_field.saturating_add(page.with_first_field);
             count(&mut progress, source, &matches, remaining);
         }
         Ok(true)
