@@ -68,6 +68,8 @@ open_enum! {
         Done,
         /// The request was accepted, but everything already was as requested.
         Unchanged,
+        /// A part of the change was committed, and the rest needs another request.
+        Incomplete,
         /// A dry run; nothing changed.
         Planned,
         /// The request was unauthorised or invalid; nothing changed.

@@ -15,6 +15,7 @@ const COLUMNS = ["Time", "User", "Action", "Reason", "Outcome", "Change"];
 const KINDS = {
   DONE: "good",
   UNCHANGED: "",
+  INCOMPLETE: "busy",
   PLANNED: "",
   REFUSED: "bad",
   FAILED: "bad",

@@ -19,7 +19,7 @@ use crate::http::extract::body::JsonBody;
 use crate::http::extract::names::{GroupPath, StreamPath};
 use crate::http::extract::query::Query;
 use crate::http::middleware::access::{check_selection, may_see_messages};
-use crate::http::middleware::audit::{record_change, record_incomplete};
+use crate::http::middleware::audit::{record_change, record_incomplete, record_no_change};
 use crate::http::response::json_response;
 use crate::http::route_spec::{REDRIVE, RouteSpec};
 use crate::http::state::AppState;
@@ -101,8 +101,10 @@ pub(crate) async fn erase(
         "isComplete": response.is_complete,
     });
     record_change(&http, &requested, counts);
-    if !response.dry_run && !response.is_complete {
-        record_incomplete(&http, "the erasure is not complete unless a later entry for it is DONE");
+    if response.is_unchanged {
+        record_no_change(&http);
+    } else if !response.is_complete {
+        record_incomplete(&http);
     }
     Ok(json_response(HttpResponse::Ok(), &response))
 }

@@ -63,19 +63,16 @@ pub(crate) fn record_change(request: &HttpRequest, before: impl Serialize, after
 }
 
 /// A request extension through which a handler reports that its success was not simply `DONE`.
-enum Success {
-    Unchanged,
-    Incomplete { message: &'static str },
-}
+struct Success(AuditOutcome);
 
 /// Gives the audit entry of a successful request the outcome `UNCHANGED`.
 pub(crate) fn record_no_change(request: &HttpRequest) {
-    request.extensions_mut().insert(Success::Unchanged);
+    request.extensions_mut().insert(Success(AuditOutcome::Unchanged));
 }
 
-/// Gives the audit entry of a successful request the outcome `UNKNOWN`, because it was only a part of the change.
-pub(crate) fn record_incomplete(request: &HttpRequest, message: &'static str) {
-    request.extensions_mut().insert(Success::Incomplete { message });
+/// Gives the audit entry of a successful request the outcome `INCOMPLETE`.
+pub(crate) fn record_incomplete(request: &HttpRequest) {
+    request.extensions_mut().insert(Success(AuditOutcome::Incomplete));
 }
 
 /// A pending audit entry. If dropped unfinished (shutdown or panic), it is written as `UNANSWERED`.
@@ -195,13 +192,8 @@ impl AuditGuard {
             entry.after = change.after;
         }
         let success = response.request().extensions_mut().remove::<Success>();
-        match (success, &mut self.entry) {
-            (Some(Success::Unchanged), _) => self.success = AuditOutcome::Unchanged,
-            (Some(Success::Incomplete { message }), Some(entry)) => {
-                self.success = AuditOutcome::Unknown;
-                entry.message = Some(message.to_owned());
-            }
-            _ => {}
+        if let Some(Success(outcome)) = success {
+            self.success = outcome;
         }
         let error = response.response().extensions().get::<ApiError>().cloned();
         self.finish(response.status(), error).await;

@@ -77,7 +77,7 @@ async fn running_call_is_named_and_prevents_success() {
     let cause = format!("message {}@0: a call is still running in member \"a\"", ids[0]);
     assert!(run.code == 1 && run.stdout.contains(&cause) && run.stderr.contains("incomplete"), "{run:?}");
     let audit = daemon.api().get("/coord/v1/monitoring/audit").await.success();
-    assert_eq!(audit["entries"][0]["entry"]["outcome"], "UNKNOWN");
+    assert_eq!(audit["entries"][0]["entry"]["outcome"], "INCOMPLETE");
 
     gate.add_permits(3);
     wait_until_acked(&redis, 1).await;

@@ -410,8 +410,8 @@ async fn schemas_accept_all_enum_values() {
         let body = ErrorBody { in_doubt: true, ..ErrorBody::new(*code, "m") };
         expect("ErrorBody", serde_json::to_value(body).unwrap());
     }
-    use AuditOutcome::{Done, Failed, Planned, Refused, Unanswered, Unchanged, Unknown};
-    for outcome in [Done, Unchanged, Planned, Refused, Failed, Unknown, Unanswered] {
+    use AuditOutcome::{Done, Failed, Incomplete, Planned, Refused, Unanswered, Unchanged, Unknown};
+    for outcome in [Done, Unchanged, Incomplete, Planned, Refused, Failed, Unknown, Unanswered] {
         expect("AuditOutcome", serde_json::to_value(outcome).unwrap());
     }
     for wrong in [json!("InvalidRequest"), json!(1), json!(null)] {

@@ -93,6 +93,9 @@ async fn erases_a_prefix_in_every_state_and_nothing_else() {
     assert!(!format!("{seek:?}").contains("history"), "{seek:?}");
     let audit = fixture.rsc("audit --output json").await.expect_success().stdout;
     assert!(audit.contains("\"erase\"") && !audit.contains("a7:"), "{audit}");
+    let table = fixture.rsc("audit").await.expect_success().stdout;
+    let is_erasure = |row: &str| row.contains("DONE") && row.contains("3 messages and 2 dead letters");
+    assert!(table.lines().any(is_erasure) && table.contains("UNCHANGED"), "{table}");
     assert!(!fixture.daemon.log().contains("a7:"));
 }
 

@@ -124,7 +124,7 @@ fn outcome_field(outcome: AuditOutcome) -> Field {
         AuditOutcome::Refused | AuditOutcome::Failed | AuditOutcome::Unknown | AuditOutcome::Unanswered => {
             Tone::Bad
         }
-        AuditOutcome::Other(_) => Tone::Waiting,
+        AuditOutcome::Incomplete | AuditOutcome::Other(_) => Tone::Waiting,
     };
     toned(wire_name(outcome), tone)
 }
@@ -139,11 +139,20 @@ fn subject(path: &str) -> String {
     percent_encoding::percent_decode_str(&names.join(" ")).decode_utf8_lossy().into_owned()
 }
 
-/// Describes the messages of a retry, skip, redrive or purge, as a suffix for its subject.
+/// Describes the messages of a retry, skip, redrive, purge or erasure, as a suffix for its subject.
 fn affected_messages(entry: &AuditEntry) -> Option<String> {
     if entry.action == DROPPED_REFUSALS {
         let count = pluralize(entry.after.as_ref()?["count"].as_u64()?, "refusal");
         return Some(format!("{count} beyond the rate limit, not listed"));
+    }
+    if entry.action == "erase" {
+        let counts = entry.after.as_ref()?;
+        let messages = pluralize(counts["messages"].as_u64()?, "message");
+        let dead_letters = pluralize(counts["deadLetters"].as_u64()?, "dead letter");
+        return Some(match counts["remaining"].as_u64()? {
+            0 => format!(": {messages} and {dead_letters}"),
+            remaining => format!(": {messages} and {dead_letters}, and {remaining} not erased"),
+        });
     }
     let requested = entry.before.clone().unwrap_or_default();
     if let Some((id, shard)) = requested["id"].as_str().zip(requested["shardIndex"].as_u64()) {
