@@ -149,7 +149,8 @@ async fn names_the_calls_and_members_that_may_still_have_a_message() {
     fixture.exec("XGROUP SETID orders:0 billing 1-0");
     let row = json!({"id": "1-0", "state": "OVERDUE", "key": "k", "attempts": 1, "queueLength": 1});
     let report = json!({"memberId": "m", "keyList": "COMPLETE", "keys": [row]});
-    fixture.exec(&format!("HSET {} report {report}", mailbox_key("orders", 0, "billing")));
+    let mailbox = mailbox_key("orders", 0, "billing");
+    fixture.exec(&format!("HSET {mailbox} report {report}"));
 
     // The call for 2-0 runs in the shard's former owner.
     fixture.exec("XREADGROUP GROUP billing former STREAMS orders:1 >");
@@ -171,6 +172,8 @@ async fn names_the_calls_and_members_that_may_still_have_a_message() {
     ];
     fixture.expect("erase orders --key k --reason r", 1, &expected).await;
     assert_eq!((fixture.length("orders:0"), fixture.length("orders:1")), (1, 1));
+    let stored: String = fixture.redis.query(&["HGET", &mailbox, "report"]);
+    assert!(stored.contains("OVERDUE"), "a repeat must find the call too: {stored}");
 }
 
 #[tokio::test]

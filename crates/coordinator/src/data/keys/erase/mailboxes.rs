@@ -31,6 +31,11 @@ enum Content {
 impl Step {
     /// Cleans the mailbox of each group on the shard. A dry run only counts those that it would change.
     pub(super) async fn clean_mailboxes(&self, shard: u32) -> Result<()> {
+        // An incomplete erasure needs its discards, or the remaining messages would start one by one. Its repeat
+        // needs the rows of the running calls.
+        if !self.progress.lock().result.holders.is_empty() {
+            return Ok(());
+        }
         let on_shard = &self.shards[&shard].groups;
         for group in &self.groups {
             if on_shard.iter().any(|reader| reader.consumer_group == group.consumer_group())
@@ -49,9 +54,6 @@ impl Step {
         let failed = failed("clean a mailbox", &self.prefix);
         let selector = &self.coverage.selector;
         let last_id = self.coverage.last_id(&Source::Shard(shard));
-        // The discards of an incomplete erasure stay, or the remaining messages would start one by one.
-        let is_incomplete = !self.progress.lock().result.holders.is_empty();
-        let requests_until = last_id.filter(|_| !is_incomplete);
         for _ in 0..MAX_ATTEMPTS {
             let fields = store.mailbox(group, shard).await.map_err(&failed)?;
             let contents: Vec<(MailboxField, Content)> = fields.into_iter().filter_map(decode).collect();
@@ -78,15 +80,14 @@ impl Step {
             // The search has left no message with this `rsc-key` pending. A cut key may be another one.
             let rows = contents.iter().flat_map(|(_, content)| content.rows());
             let mut overlooked = rows.filter(|(id, _)| Some(*id) <= last_id && !finished.contains(id));
-            if !is_incomplete
-                && selector.uses_routing_key()
+            if selector.uses_routing_key()
                 && overlooked.any(|(_, key)| key.is_some_and(|key| selector.matches(key.as_ref())))
             {
                 return Err(needs_key_field());
             }
             let mut edits = Vec::new();
             for (field, content) in contents {
-                if let Some(value) = content.without(selector, &finished, requests_until) {
+                if let Some(value) = content.without(selector, &finished, last_id) {
                     edits.push(MailboxEdit { field, value });
                 }
             }
