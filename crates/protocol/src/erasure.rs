@@ -42,6 +42,8 @@ pub struct EraseResponse {
     pub dry_run: bool,
     /// Whether the erasure has succeeded: this was its last step, and no matching message remains.
     pub is_complete: bool,
+    /// Whether this was the last step, and nothing has matched.
+    pub is_unchanged: bool,
     /// The result of all steps so far.
     pub result: ErasureResult,
     /// Warnings to show before the caller confirms.
@@ -104,8 +106,11 @@ pub struct ErasureProgress {
 pub struct ErasureResult {
     /// The messages and dead letters that were compared.
     pub examined: u64,
-    /// How many of those the stream had at the first step.
+    /// The messages and dead letters that the stream had at the first step.
     pub total: u64,
+    /// How many of the compared ones have `keyField`, or `rsc-key` if the request names no field. If that is 0,
+    /// the field's name may be wrong.
+    pub with_key_field: u64,
     /// The matching messages in shards, apart from the remaining ones.
     pub messages: u64,
     /// The matching dead letters, apart from the remaining ones.
@@ -127,9 +132,11 @@ pub struct ErasureResult {
 pub struct ErasureHolder {
     /// The Redis key of the shard or the dead-letter stream.
     pub stream_key: String,
+    /// The shard, or `null` for a dead-letter stream.
+    pub shard_index: Option<u32>,
     /// The group's name.
     pub consumer_group: String,
-    /// The oldest of the messages.
+    /// One of the messages that is known to be in a handler, or else the oldest.
     pub id: EntryId,
     /// The reason and its cure, as text for a person.
     pub cause: String,

@@ -3,7 +3,8 @@
 use clap::builder::NonEmptyStringValueParser;
 use clap::{ArgGroup, Args};
 use reqwest::Method;
-use rsc_protocol::erasure::{EraseResponse, ErasureFields, ErasureHolder, ErasureResult};
+use rsc_process::signals::Signals;
+use rsc_protocol::erasure::{EraseResponse, ErasureFields, ErasureHolder};
 use rsc_protocol::monitoring::FieldText;
 use rsc_protocol::pluralize;
 use serde_json::json;
@@ -12,11 +13,13 @@ use super::mutation::{Mutation, print_warnings};
 use super::selection::{key_text, parse_base64_key, parse_key};
 use crate::admin::api::client::{Client, ResponseBody};
 use crate::admin::args::{ChangeArguments, CommonArguments};
-use crate::admin::error::{CommandError, CommandResult};
+use crate::admin::error::{CommandError, CommandResult, Exit};
 use crate::admin::output::format::escaped;
 use crate::admin::output::progress::Progress;
 use crate::admin::output::screen::Screen;
 use crate::admin::prompt::confirm;
+
+const CONTINUE_HINT: &str = "run the same command again to continue it";
 
 /// Erase the messages of one key, or of all keys with a prefix.
 ///
@@ -26,6 +29,9 @@ use crate::admin::prompt::confirm;
 ///
 /// It succeeds only if no consumer can still start one of the messages. Otherwise it says which one has
 /// them, and fails. It is safe to repeat, also after an interruption.
+///
+/// If nothing matches, as in a repeat, it exits with 0, and --output json has "isUnchanged": true. If the
+/// stream has messages, and none of them has the --key-field, it exits with 3.
 #[derive(Args, Clone, Debug)]
 #[command(group = ArgGroup::new("keys").args(["key", "key_base64", "prefix"]).required(true))]
 pub struct EraseArguments {
@@ -56,18 +62,30 @@ pub(crate) async fn erase(client: &Client, screen: &Screen, arguments: &EraseArg
     let mut confirmed = None;
     if change.dry_run || change.needs_confirmation() {
         let plan = run_steps(client, arguments, true, None).await?;
-        if change.dry_run || is_empty(&plan.value.result) {
-            return print(screen, arguments, &plan);
+        if change.dry_run || plan.value.is_unchanged {
+            print(screen, arguments, &plan)?;
+            return check_key_field(arguments, &plan.value);
         }
         let mut summary = describe(arguments, &plan.value);
         summary.extend(plan.value.warnings.iter().map(|warning| format!("warning: {warning}")));
+        summary
+            .extend(check_key_field(arguments, &plan.value).err().map(|error| format!("warning: {error}")));
         confirm(&summary)?;
         confirmed = plan.value.confirm_with;
     }
-    let response = run_steps(client, arguments, false, confirmed).await?;
+    // Until here, a signal ends the process, because nothing has been changed.
+    let mut signals = Signals::listen_as_service()
+        .map_err(|error| CommandError::failed(format!("failed to install signal handlers: {error}")))?;
+    let response = tokio::select! {
+        response = run_steps(client, arguments, false, confirmed) => response?,
+        () = signals.next() => {
+            let error = CommandError::failed("the erasure was interrupted, and is incomplete");
+            return Err(error.with_hint(CONTINUE_HINT));
+        }
+    };
     print(screen, arguments, &response)?;
     if response.value.is_complete {
-        return Ok(());
+        return check_key_field(arguments, &response.value);
     }
     let remaining = pluralize(response.value.result.remaining, "message");
     let message = format!("the erasure is incomplete: consumers may still have {remaining}");
@@ -95,7 +113,7 @@ async fn run_steps(
         let mutation = Mutation { method: Method::POST, path: &["streams", stream, "erase"], body };
         let mut response = match mutation.request::<EraseResponse>(client, change, dry_run).await {
             Err(error) if has_begun && !dry_run => {
-                return Err(error.with_hint("the erasure is incomplete, so run the command again"));
+                return Err(error.with_hint("the erasure is incomplete").with_hint(CONTINUE_HINT));
             }
             response => response?,
         };
@@ -127,14 +145,22 @@ fn print(
     Ok(())
 }
 
-fn is_empty(result: &ErasureResult) -> bool {
-    result.found() == 0 && result.reports == 0
+/// Fails if no message has the field of `--key-field`. A mistyped name would otherwise look like a success.
+fn check_key_field(arguments: &EraseArguments, response: &EraseResponse) -> CommandResult {
+    let result = &response.result;
+    match &arguments.key_field {
+        Some(field) if result.examined > 0 && result.with_key_field == 0 => {
+            let message = format!("no message of stream {} has the field {field:?}", arguments.stream);
+            Err(CommandError::new(Exit::NotFound, message).with_hint("check the name after --key-field"))
+        }
+        _ => Ok(()),
+    }
 }
 
 fn describe(arguments: &EraseArguments, response: &EraseResponse) -> Vec<String> {
     let stream = &arguments.stream;
     let result = &response.result;
-    if is_empty(result) {
+    if response.is_unchanged {
         let examined = pluralize(result.examined, "message");
         let mut lines = vec![format!("nothing matches among {examined} of stream {stream}")];
         if arguments.prefix.is_none() {
@@ -148,16 +174,24 @@ fn describe(arguments: &EraseArguments, response: &EraseResponse) -> Vec<String>
     let verb = if response.dry_run { "would erase" } else { "erased" };
     let messages = pluralize(result.messages, "message");
     let dead_letters = pluralize(result.dead_letters, "dead letter");
-    let mut lines = vec![format!("{verb} {messages} and {dead_letters} from stream {stream}")];
+    let mut summary = format!("{verb} {messages} and {dead_letters} from stream {stream}");
+    if result.remaining > 0 {
+        summary.push_str(&format!(", and could not erase {}", pluralize(result.remaining, "message")));
+    }
+    let mut lines = vec![summary];
     if arguments.prefix.is_some() && !result.keys.is_empty() {
         let keys: Vec<String> = result.keys.iter().map(key_text).collect();
-        lines.push(format!("- the keys include {}", keys.join(", ")));
+        lines.push(format!("- the matching keys include {}", keys.join(", ")));
     }
     if result.reports > 0 {
         lines.push(format!("- {verb} their keys and errors from {}", pluralize(result.reports, "report")));
     }
-    for ErasureHolder { stream_key, consumer_group, id, cause } in &result.holders {
-        lines.push(format!("- group {consumer_group} still has {stream_key} {id}: {cause}"));
+    for ErasureHolder { stream_key, shard_index, consumer_group, id, cause } in &result.holders {
+        let entry = match shard_index {
+            Some(shard) => format!("message {id}@{shard}"),
+            None => format!("dead letter {id} of {stream_key}"),
+        };
+        lines.push(format!("- group {consumer_group} still has {entry}: {cause}"));
     }
     lines
 }
