@@ -36,7 +36,7 @@ impl Fixture {
 }
 
 #[tokio::test]
-async fn keeps_pending_messages_and_the_newest_of_their_keys() {
+async fn keeps_pending_messages_and_the_newer_ones_of_their_keys() {
     let fixture = Fixture::new().await;
     let pending = fixture.handle("orders:0", "xAxBxBaxaxaxz", 1);
     fixture.handle("orders:0", "xy", 1_000);
@@ -44,7 +44,7 @@ async fn keeps_pending_messages_and_the_newest_of_their_keys() {
     assert!(!fixture.rsc(earliest).await.stderr.contains("complete"));
     fixture.expect("retention orders --window 0s --reason r", 0, &["at least"]).await;
     // The last delivered message stays, so that Redis goes on counting the lag.
-    fixture.wait_for_letters("orders:0", "abbay").await;
+    fixture.wait_for_letters("orders:0", "abbaaay").await;
     assert!(!fixture.rsc("retention orders").await.stdout.contains("holds back"));
 
     let complete = ["the history is complete only from 20"];
@@ -53,7 +53,7 @@ async fn keeps_pending_messages_and_the_newest_of_their_keys() {
     assert!(!fixture.rsc("create orders sms --start latest --dry-run").await.stderr.contains("complete"));
 
     fixture.exec(&format!("XACK orders:0 billing {} {}", pending[1], pending[2]));
-    fixture.wait_for_letters("orders:0", "aay").await;
+    fixture.wait_for_letters("orders:0", "aaaay").await;
     fixture.exec(&format!("XACK orders:0 billing {}", pending[0]));
     fixture.wait_for_letters("orders:0", "").await;
 }
@@ -71,23 +71,53 @@ async fn memory_pressure_leaves_no_older_message_in_the_shard_that_a_key_has_lef
 }
 
 #[tokio::test]
-async fn keeps_the_newest_message_of_a_key_that_is_pending_in_the_shard_that_it_has_left() {
+async fn keeps_the_newer_messages_of_a_key_that_is_pending_in_the_shard_that_it_has_left() {
     let fixture = Fixture::new().await;
     let pending = fixture.handle("orders:1", "xAxB", 1);
     fixture.expect("scale orders 3 --reason r --wait", 0, &[]).await;
     fixture.handle("orders:2", "axbxaxbxz", 1);
     fixture.expect("retention orders --window 0s --reason r", 0, &[]).await;
-    fixture.wait_for_letters("orders:2", "abz").await;
+    fixture.wait_for_letters("orders:2", "ababz").await;
     assert_eq!(fixture.letters("orders:1"), "ab");
 
     fixture.exec(&format!("XACK orders:1 billing {}", pending[1]));
-    fixture.wait_for_letters("orders:2", "az").await;
+    fixture.wait_for_letters("orders:2", "aaz").await;
     assert_eq!(fixture.letters("orders:1"), "a");
 
     fixture.handle("orders:2", "xaxz", 1);
     fixture.exec(&format!("XACK orders:1 billing {}", pending[0]));
     fixture.wait_for_letters("orders:2", "").await;
     assert_eq!(fixture.letters("orders:1"), "");
+}
+
+#[tokio::test]
+async fn trims_nothing_from_after_a_resize_while_a_message_from_before_it_is_unread() {
+    let fixture = Fixture::new().await;
+    fixture.handle("orders:1", "x", 1);
+    fixture.exec("XADD orders:1 * rsc-key a");
+    fixture.expect("scale orders 3 --reason r --wait", 0, &[]).await;
+    fixture.handle("orders:2", "aa", 1);
+    fixture.expect("retention orders --window 0s --reason r", 0, &[]).await;
+    fixture.wait_for_letters("orders:1", "a").await;
+    fixture.expect("retention orders", 0, &["holds back shard 1: it has not read"]).await;
+    // A second pass shows that the first has ended.
+    fixture.fill_acknowledged("orders:0", "1-1");
+    wait_until("another pass has run", async || fixture.length("orders:0") == 0).await;
+    assert_eq!(fixture.letters("orders:2"), "aa");
+
+    fixture.handle("orders:1", "", 0);
+    fixture.wait_for_letters("orders:2", "").await;
+}
+
+#[tokio::test]
+async fn memory_pressure_leaves_only_the_newest_of_the_messages_that_a_window_has_kept() {
+    let fixture = Fixture::new().await;
+    fixture.handle("orders:0", "Aaaaxz", 1);
+    fixture.expect("retention orders --window 0s --reason r", 0, &[]).await;
+    fixture.wait_for_letters("orders:0", "aaaaz").await;
+    fixture.expect("retention orders --default --reason r", 0, &[]).await;
+    fixture.exec("CONFIG SET maxmemory 1");
+    fixture.wait_for_letters("orders:0", "aaz").await;
 }
 
 #[tokio::test]
@@ -105,15 +135,15 @@ async fn memory_pressure_trims_a_key_that_is_pending_in_another_shard_and_a_seek
 }
 
 #[tokio::test]
-async fn keeps_the_newest_message_of_a_key_whose_pending_message_is_large() {
+async fn keeps_the_newer_messages_of_a_key_whose_pending_message_is_large() {
     let fixture = Fixture::new().await;
     let payload = "x".repeat(2 << 20);
     let large: String = fixture.redis.query(&["XADD", "orders:0", "*", "rsc-key", "a", "data", &payload]);
     fixture.handle("orders:0", "xaxaxz", 1);
     fixture.exec(&format!("XCLAIM orders:0 billing c 0 {large} FORCE JUSTID"));
     fixture.expect("retention orders --window 0s --reason r", 0, &[]).await;
-    wait_until("the shard is swept", async || fixture.length("orders:0") <= 3).await;
-    assert_eq!(fixture.letters("orders:0"), "aaz");
+    wait_until("the shard is swept", async || fixture.length("orders:0") <= 4).await;
+    assert_eq!(fixture.letters("orders:0"), "aaaz");
 }
 
 /// These sweep tens of thousands of messages, which keeps a core busy.

@@ -33,6 +33,8 @@ pub struct Trim {
     pub more: bool,
     /// Whether a group needs a message of the scope. Later ones may still be acknowledged.
     pub is_blocked: bool,
+    /// Whether a group has yet to read a message of the scope.
+    pub has_unread: bool,
     /// The number of pending entries in all groups.
     pub pending: u64,
     /// The group that holds back the oldest message outside the window.

@@ -41,11 +41,12 @@ pub(super) fn join_ids(ids: &[EntryId]) -> String {
 }
 
 pub(super) fn parse_trim(reply: Value) -> Result<Trim, StoreError> {
-    let [count, more, is_blocked, pending, holder, most_pending_group] = row(reply)?;
+    let [count, more, is_blocked, has_unread, pending, holder, most_pending_group] = row(reply)?;
     Ok(Trim {
         count: number(count)?,
         more: number(more)? != 0,
         is_blocked: number(is_blocked)? != 0,
+        has_unread: number(has_unread)? != 0,
         pending: number(pending)?,
         holder: optional(holder, parse_holder)?,
         most_pending_group: optional(most_pending_group, text)?,

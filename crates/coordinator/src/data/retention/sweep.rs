@@ -14,13 +14,14 @@
 //! messages must not outlive its newer ones. When such a key turns up with an acknowledged message,
 //! there are two cases:
 //!
-//! - Its pending message has been acknowledged since. If that was its only one, the sweep deletes it
-//!   too. Otherwise it keeps the key's messages, and goes back to the first in the next pass.
-//! - It is still pending, so a consumer has handled the key out of order. Keeping all later messages
-//!   could fill Redis, so the sweep keeps the newest one.
+//! - Its pending message has been acknowledged since. If that was its only message so far, the sweep
+//!   deletes it too. Otherwise it keeps the key's messages, and goes back to the first in the next pass.
+//! - It is still pending, so a consumer has handled the key out of order. The sweep *spares* all later
+//!   messages of the key. That could fill Redis, so while memory is short it keeps only the newest one.
 //!
 //! A resize moves keys, so the pending message can be in another shard. The pass then names such keys in
-//! [`KeyProtection::older_keys`], and a sweep keeps the newest message of each for as long as it does.
+//! [`KeyProtection::older_keys`], and a sweep spares their messages too. Once a spared key has lost its
+//! protection, the sweep goes back to that key's first spared message.
 //!
 //! Each instance has its own sweeps, in memory. A new sweep is always safe, and only repeats work.
 
@@ -33,22 +34,19 @@ use rsc_protocol::Timestamp;
 use rsc_protocol::monitoring::EntryId;
 use rsc_store::{DeliveredMessage, MessageStore, StoreError, TrimScope};
 
-/// Limits a sweep to about 10 MiB. [`KeyProtection::stops_at_key_limit`] says what happens beyond it.
+/// Limits a sweep to about 10 MiB. Beyond it, a sweep stops unless memory is short.
 const MAX_KEPT_KEYS: usize = 100_000;
-/// The most messages of former [older keys](KeyProtection::older_keys) that one call deletes.
-const MAX_RELEASED: u64 = 500;
 
 /// All sweeps share it, so that they can compare their keys.
 static KEY_HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
 
-/// The rules by which a pass keeps a key's older messages from outliving its newest one.
+/// The rules by which a pass keeps a key's older messages from outliving its newer ones.
 #[derive(Default)]
 pub(super) struct KeyProtection {
     /// The hashes of the keys of which some shard still has a message from before a resize.
     pub(super) older_keys: HashSet<u64>,
-    /// Whether a sweep stops at the first key that it cannot remember. Otherwise it treats further keys
-    /// like messages without a key.
-    pub(super) stops_at_key_limit: bool,
+    /// If so, a sweep spares nothing, and ignores the keys that it cannot remember.
+    pub(super) is_memory_short: bool,
 }
 
 /// The sweeps of a shard.
@@ -58,10 +56,10 @@ pub(super) struct Sweeps {
     follower: Sweep,
     /// Whether the follower found no further message, so that it starts over in the next pass.
     is_follower_done: bool,
-    /// The number of pending messages that the follower may still pass in this pass.
+    /// The number of pending or spared messages that the follower may still pass in this pass.
     allowance: u64,
     scout: Sweep,
-    /// The number of pending messages that the scout may still pass.
+    /// The number of pending or spared messages that the scout may still pass.
     scout_allowance: u64,
     /// The pending entries of the shard's groups at the start of the last pass.
     last_pending: u64,
@@ -82,9 +80,15 @@ enum BehindLeader {
 }
 
 impl Sweeps {
-    /// Returns the last message that has been listed.
-    pub(super) fn position(&self) -> EntryId {
-        self.leader.passed.last_id
+    /// Returns the message up to which only pending ones are left.
+    pub(super) fn swept_until(&self) -> EntryId {
+        let before_spared = self.leader.spared_keys.values().map(|key| key.before.last_id);
+        before_spared.min().unwrap_or(self.leader.passed.last_id)
+    }
+
+    /// Returns whether it spares a key's messages only from a time in milliseconds, or from a later one.
+    pub(super) fn spares_from(&self, time_ms: u64) -> bool {
+        self.leader.spared_keys.values().any(|key| key.first_id.milliseconds >= time_ms)
     }
 
     /// Returns the number of messages that were pending when they were listed.
@@ -150,7 +154,7 @@ impl Sweeps {
             self.behind_leader,
             BehindLeader::Changed { entries: Some(entries) } if follower.entries >= entries
         );
-        follower.last_id >= self.position() || (has_passed_all && !has_more)
+        follower.last_id >= self.leader.passed.last_id || (has_passed_all && !has_more)
     }
 
     /// Lists the next page, and deletes up to `limit` of its messages. Without the deadline
@@ -168,18 +172,18 @@ impl Sweeps {
         }
         // The sweep with the oldest messages goes first.
         if self.scout_allowance > 0 && self.scout.passed.last_id < self.follower.passed.last_id {
-            let pending_before = self.scout.passed.pending;
+            let kept_before = self.scout.passed.kept();
             let swept = self.scout.advance(store, scope, limit, not_after, protection).await?;
-            let listed = self.scout.passed.pending.saturating_sub(pending_before);
+            let listed = self.scout.passed.kept().saturating_sub(kept_before);
             self.scout_allowance = if swept.more { self.scout_allowance.saturating_sub(listed) } else { 0 };
             return Ok(Swept { more: true, ..swept });
         }
         self.scout = Sweep::default();
         self.scout_allowance = 0;
         if self.allowance > 0 {
-            let pending_before = self.follower.passed.pending;
+            let kept_before = self.follower.passed.kept();
             let swept = self.follower.advance(store, scope, limit, not_after, protection).await?;
-            let listed = self.follower.passed.pending.saturating_sub(pending_before);
+            let listed = self.follower.passed.kept().saturating_sub(kept_before);
             self.allowance = self.allowance.saturating_sub(listed);
             if self.has_follower_caught_up(swept.more) {
                 self.leader = std::mem::take(&mut self.follower);
@@ -203,8 +207,8 @@ struct Sweep {
     kept_keys: HashMap<u64, KeptKey>,
     /// The first pending message for whose key `kept_keys` had no room.
     key_limit_reached_at: Option<EntryId>,
-    /// The newest message of each [older key](KeyProtection::older_keys), by the hash of the key.
-    newest_of_older_keys: HashMap<u64, EntryId>,
+    /// By the hash of the key.
+    spared_keys: HashMap<u64, SparedKey>,
     /// Where the next pass continues instead, because a kept key's message has been acknowledged.
     rewind_to: Option<Passed>,
     /// The messages that it has passed, but whose deletion has failed.
@@ -219,16 +223,31 @@ struct Passed {
     pending: u64,
     /// Their pending entries in all groups.
     entries: u64,
+    /// The number of its acknowledged messages that were spared.
+    spared: u64,
+}
+
+impl Passed {
+    fn kept(self) -> u64 {
+        self.pending + self.spared
+    }
+}
+
+/// A key of which a sweep has left acknowledged messages, because an older one is pending.
+struct SparedKey {
+    first_id: EntryId,
+    /// The sweep's progress just before that message.
+    before: Passed,
 }
 
 /// A key of which a sweep has passed a pending message.
 struct KeptKey {
     first_pending: EntryId,
-    /// Whether the sweep has passed further pending messages of the key.
-    has_more_pending: bool,
     /// The sweep's progress just before that message.
     before: Passed,
-    /// The acknowledged message that is kept because it is the key's newest.
+    /// Whether the sweep has passed further messages of the key that were pending or spared.
+    has_more: bool,
+    /// The acknowledged message that is kept while memory is short, because it is the key's newest.
     newest: Option<EntryId>,
 }
 
@@ -242,14 +261,37 @@ pub(super) struct Swept {
 impl Sweep {
     /// Goes back to the first message that is known to have been acknowledged since it was passed.
     fn rewind(&mut self) {
-        let Some(earlier) = self.rewind_to.take() else { return };
+        if let Some(earlier) = self.rewind_to.take() {
+            self.go_back_to(earlier);
+        }
+    }
+
+    /// Goes back to the first spared message in `scope` whose key is no longer protected.
+    fn release_spared_keys(&mut self, scope: &TrimScope, protection: &KeyProtection) {
+        let released = self.spared_keys.iter().filter(|&(hash, key)| {
+            // The pass finds the older keys stage by stage, so it cannot judge later messages yet.
+            let is_in_scope = scope.before_ms.is_none_or(|before_ms| key.first_id.milliseconds < before_ms);
+            let has_older = protection.older_keys.contains(hash) || self.is_kept_before(*hash, key.first_id);
+            is_in_scope && (protection.is_memory_short || !has_older)
+        });
+        if let Some(earlier) = released.map(|(_, key)| key.before).min() {
+            self.go_back_to(earlier);
+        }
+    }
+
+    fn is_kept_before(&self, hash: u64, id: EntryId) -> bool {
+        self.kept_keys.get(&hash).is_some_and(|key| key.first_pending < id)
+    }
+
+    fn go_back_to(&mut self, earlier: Passed) {
         self.passed = earlier;
+        self.rewind_to.take_if(|other| other.last_id >= earlier.last_id);
         self.kept_keys.retain(|_, key| key.first_pending <= earlier.last_id);
         for key in self.kept_keys.values_mut() {
             key.newest.take_if(|newest| *newest > earlier.last_id);
         }
         self.key_limit_reached_at.take_if(|id| *id > earlier.last_id);
-        self.newest_of_older_keys.retain(|_, newest| *newest <= earlier.last_id);
+        self.spared_keys.retain(|_, key| key.first_id <= earlier.last_id);
     }
 
     async fn advance(
@@ -263,9 +305,7 @@ impl Sweep {
         let mut more = true;
         let mut ids = std::mem::take(&mut self.undeleted);
         if ids.is_empty() {
-            ids = self.release_former_older_keys(scope, limit, protection);
-        }
-        if ids.is_empty() {
+            self.release_spared_keys(scope, protection);
             if self.is_stopped(protection) {
                 return Ok(Swept { count: 0, more: false });
             }
@@ -292,25 +332,7 @@ impl Sweep {
     }
 
     fn is_stopped(&self, protection: &KeyProtection) -> bool {
-        protection.stops_at_key_limit && self.key_limit_reached_at.is_some()
-    }
-
-    /// Gives up some of the messages in `scope` whose keys no longer have an older one, and returns them in
-    /// ascending order.
-    fn release_former_older_keys(
-        &mut self,
-        scope: &TrimScope,
-        limit: u64,
-        protection: &KeyProtection,
-    ) -> Vec<EntryId> {
-        let released = self.newest_of_older_keys.extract_if(|hash, newest| {
-            let is_in_scope = scope.before_ms.is_none_or(|before_ms| newest.milliseconds < before_ms);
-            is_in_scope && !protection.older_keys.contains(hash)
-        });
-        let count = usize::try_from(limit.min(MAX_RELEASED)).unwrap_or(usize::MAX);
-        let mut ids: Vec<EntryId> = released.take(count).map(|(_, newest)| newest).collect();
-        ids.sort_unstable();
-        ids
+        !protection.is_memory_short && self.key_limit_reached_at.is_some()
     }
 
     /// Returns the first pending messages that are no longer pending, for the kept keys that have an
@@ -359,14 +381,10 @@ impl Sweep {
     fn keep(&mut self, message: &DeliveredMessage) {
         if let Some(hash) = hash_of(message) {
             if let Some(key) = self.kept_keys.get_mut(&hash) {
-                key.has_more_pending = true;
+                key.has_more = true;
             } else if self.kept_keys.len() < MAX_KEPT_KEYS {
-                let key = KeptKey {
-                    first_pending: message.id,
-                    has_more_pending: false,
-                    before: self.passed,
-                    newest: None,
-                };
+                let key =
+                    KeptKey { first_pending: message.id, before: self.passed, has_more: false, newest: None };
                 self.kept_keys.insert(hash, key);
             } else {
                 self.key_limit_reached_at.get_or_insert(message.id);
@@ -385,25 +403,31 @@ impl Sweep {
         deletable: &mut Vec<EntryId>,
     ) {
         let Some(hash) = hash_of(message) else { return deletable.push(message.id) };
-        deletable.extend(self.newest_of_older_keys.remove(&hash));
-        if let Entry::Occupied(mut kept) = self.kept_keys.entry(hash) {
-            let key = kept.get_mut();
-            if !finished.contains(&key.first_pending) {
-                return deletable.extend(key.newest.replace(message.id));
-            }
-            if key.has_more_pending {
-                self.rewind_to = Some(self.rewind_to.map_or(key.before, |other| other.min(key.before)));
-                return;
-            }
-            deletable.push(key.first_pending);
+        if protection.older_keys.contains(&hash) {
+            return self.spare(hash, message.id);
+        }
+        let Entry::Occupied(mut kept) = self.kept_keys.entry(hash) else { return deletable.push(message.id) };
+        let key = kept.get_mut();
+        let is_still_pending = !finished.contains(&key.first_pending);
+        if is_still_pending && protection.is_memory_short {
+            deletable.extend(key.newest.replace(message.id));
+        } else if is_still_pending {
+            self.spare(hash, message.id);
+        } else if key.has_more {
+            self.rewind_to = Some(self.rewind_to.map_or(key.before, |other| other.min(key.before)));
+        } else {
+            deletable.extend([key.first_pending, message.id]);
             deletable.extend(key.newest);
             kept.remove();
         }
-        if protection.older_keys.contains(&hash) {
-            self.newest_of_older_keys.insert(hash, message.id);
-        } else {
-            deletable.push(message.id);
+    }
+
+    fn spare(&mut self, hash: u64, id: EntryId) {
+        if let Some(key) = self.kept_keys.get_mut(&hash) {
+            key.has_more = true;
         }
+        self.spared_keys.entry(hash).or_insert(SparedKey { first_id: id, before: self.passed });
+        self.passed.spared += 1;
     }
 }
 

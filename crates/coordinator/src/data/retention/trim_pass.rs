@@ -4,7 +4,8 @@
 //! [sweeps](super::sweep) the shards in which a pending message has stopped that.
 //!
 //! A pending message from before a resize outlives its stage, and its key may continue in any shard. Under
-//! a window, the later stages then only sweep, which lets them keep that key's newest messages.
+//! a window, the later stages then only sweep, which lets them keep that key's newer messages. Sweeps list
+//! no unread messages, so their keys are unknown, and a stage that leaves one ends the pass.
 //!
 //! A pass reads the group index only once. A creation therefore adds its groups to the stream's
 //! settings before it writes them, and each batch of shards reads that list under the stream mutex.
@@ -69,7 +70,7 @@ impl TrimProgress {
 
     /// Returns the message of a shard up to which a sweep has left only pending ones.
     pub(super) fn swept_until(&self, prefix: &str, shard: u32) -> Option<EntryId> {
-        self.0.lock().get(prefix)?.sweeps.get(&shard).map(Sweeps::position)
+        self.0.lock().get(prefix)?.sweeps.get(&shard).map(Sweeps::swept_until)
     }
 }
 
@@ -119,9 +120,10 @@ pub(super) async fn trim_oldest(
 
 /// The acknowledged messages that a pass removes from a stream.
 enum Goal {
-    /// Those outside the window, but no key's newest while it has an older one.
+    /// Those outside the window, but none whose key has an older one that stays.
     Window,
-    /// This many of the oldest, by shard. Memory is short, so only each shard's own keys are protected.
+    /// This many of the oldest, by shard. Memory is short, so a key that is pending in a shard keeps
+    /// only its newest message there.
     Oldest(BTreeMap<u32, u64>),
 }
 
@@ -152,8 +154,8 @@ struct StageProgress {
     finished: ShardSet,
     /// Whether a group needs one of the stage's messages.
     is_blocked: bool,
-    /// Whether a seek has kept the stage from reading a shard.
-    has_skipped_shard: bool,
+    /// Whether a group has yet to read one of them.
+    has_unread: bool,
     /// The shards that were swept, each with the group that has most of its pending entries, if any.
     swept: BTreeMap<u32, Option<String>>,
 }
@@ -174,7 +176,7 @@ impl<'p> TrimPass<'p> {
             data,
             prefix,
             protection: KeyProtection {
-                stops_at_key_limit: matches!(goal, Goal::Window),
+                is_memory_short: matches!(goal, Goal::Oldest(_)),
                 ..KeyProtection::default()
             },
             goal,
@@ -282,7 +284,7 @@ impl<'p> TrimPass<'p> {
                 self.protection.older_keys.extend(of_shard.kept_keys_before(before_ms));
             }
         }
-        if self.current.has_skipped_shard {
+        if self.current.has_unread {
             self.stages.clear();
         }
         if stops.is_empty() {
@@ -376,16 +378,16 @@ impl<'p> TrimPass<'p> {
         let mut to_sweep = VecDeque::new();
         for (call, trim) in trim_shards(&self.data.storage, stream, calls).await? {
             let shard = call.scope.shard;
-            let Trim { count, more, is_blocked, pending, holder, most_pending_group } = trim;
+            let Trim { count, more, is_blocked, has_unread, pending, holder, most_pending_group } = trim;
             self.count(shard, count);
-            self.current.has_skipped_shard |=
-                holder.as_ref().is_some_and(|holder| holder.reason == RetentionHoldReason::Seeking);
+            self.current.has_unread |= has_unread;
             self.holders.extend(holder.map(|holder| (shard, holder)));
             self.current.is_blocked |= is_blocked;
-            if pending == 0 {
-                if !self.only_sweeps() {
-                    sweeps.remove(&shard);
-                }
+            // Without its sweeps, a shard would list the spared messages of later stages in every pass.
+            let stage_end_ms = stage.before_ms(shard).unwrap_or(u64::MAX);
+            let spares_later = sweeps.get(&shard).is_some_and(|of_shard| of_shard.spares_from(stage_end_ms));
+            if pending == 0 && !spares_later && !self.only_sweeps() {
+                sweeps.remove(&shard);
             } else if !self.visited.contains(shard) {
                 let of_shard = sweeps.entry(shard).or_default();
                 let allowance = (RELISTED_PER_PASS * of_shard.passed_pending()).div_ceil(all_passed.max(1));

@@ -78,7 +78,7 @@ async fn trim_shard(storage: &Storage, stream: &Stream, call: &ShardTrim) -> Res
         })
     };
     if let Some(holder) = stream.readable_groups().find_map(seeking) {
-        return Ok(Trim { is_blocked: true, holder: Some(holder), ..Trim::default() });
+        return Ok(Trim { is_blocked: true, has_unread: true, holder: Some(holder), ..Trim::default() });
     }
     let messages = storage.messages()?;
     // The length of a shard that no group reads.

@@ -4,9 +4,9 @@
 -- It decides from cursors and pending IDs, and reads only the messages that it trims and those that
 -- hold it back. Follows retention.lua, and only counts if there is no deadline.
 -- Argument: the most messages to trim, which may be 0
--- Returns { count, 1 if more may be trimmable, 1 if a group needs a message that is old enough, the
--- groups' pending entries, { group, reason, oldest ID, ms beyond the window } or nil, the group with
--- the most pending entries or nil }.
+-- Returns { count, 1 if more may be trimmable, 1 if a group needs a message that is old enough, 1 if
+-- a group has not read such a message, the groups' pending entries, { group, reason, oldest ID, ms
+-- beyond the window } or nil, the group with the most pending entries or nil }.
 
 -- The number of messages that one call trims or counts.
 local MAX_MESSAGES = 10000
@@ -19,7 +19,7 @@ if is_stream and not not_after then
   redis.call('XTRIM', key, 'MAXLEN', MAX_LENGTH)
 end
 if is_late or not is_stream or window_start_ms <= 0 then
-  return with_cache({ 0, is_late and 1 or 0, 0, total_pending, false, false })
+  return with_cache({ 0, is_late and 1 or 0, 0, 0, total_pending, false, false })
 end
 
 -- Returns a string that sorts like the start of a range, which is exclusive after a `(`.
@@ -79,6 +79,8 @@ local holder = need and { need.group, need.reason, need.start, overdue_ms }
 local is_blocked = oldest and position(oldest) < position(limit_id)
 -- The lowest ID that must stay.
 local keep = is_blocked and oldest or limit_id
+local first_unread = is_blocked and first_needed(exists)
+local has_unread = first_unread and position(first_unread) < position(limit_id)
 
 local most_pending = { name = false, pending = 0 }
 for _, group in ipairs(groups) do
@@ -88,7 +90,8 @@ for _, group in ipairs(groups) do
 end
 
 local function reply(count, more)
-  return with_cache({ count, more, is_blocked and 1 or 0, total_pending, holder or false, most_pending.name })
+  local blocked, unread = is_blocked and 1 or 0, has_unread and 1 or 0
+  return with_cache({ count, more, blocked, unread, total_pending, holder or false, most_pending.name })
 end
 
 if keep == '0-0' then
