@@ -119,11 +119,14 @@ impl Calls {
                 CallStage::Running { since, .. } => since + settings.handler_timeout,
                 CallStage::Overdue(overdue) => overdue.times_out_at,
             };
+            // A call that has outlived its timeout gets a whole one again.
+            let may_run_until =
+                if times_out_at > step.now { times_out_at } else { step.now + settings.handler_timeout };
             for attempt in call.attempts() {
                 by_shard.entry(attempt.taken.shard()).or_default().push(StartedAttempt {
                     id: attempt.id(),
                     earlier: attempt.taken.slot.attempts,
-                    outlives_process_until: settings.has_remote_handlers.then_some(times_out_at),
+                    outlives_process_until: settings.has_remote_handlers.then_some(may_run_until),
                 });
             }
         }
@@ -327,7 +330,10 @@ impl Calls {
         };
         for ticket in tickets {
             let Some(call) = self.calls.get_mut(&ticket.call) else { continue };
-            if let Some(attempt) = call.attempts.get_mut(ticket.index).and_then(Option::take) {
+            if let Some(mut attempt) = call.attempts.get_mut(ticket.index).and_then(Option::take) {
+                if let Outcome::Unfinished { remaining, .. } = outcome {
+                    attempt.remaining_work = *remaining;
+                }
                 // A handler that was asked to stop may have returned without doing its work.
                 let imposed = call.imposed_outcome();
                 let outcome = match (&imposed, outcome) {

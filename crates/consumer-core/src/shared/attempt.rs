@@ -80,6 +80,8 @@ pub(crate) struct Attempt {
     /// Whether the message is the first of its call, whose success stands for that of the batch.
     leads_call: bool,
     started_at: Duration,
+    /// For how long its work may go on after the call has ended. The key waits for that after a timeout too.
+    pub(crate) remaining_work: Duration,
 }
 
 /// An attempt that Redis may count as running.
@@ -95,7 +97,7 @@ pub(crate) struct StartedAttempt {
 impl StartedAttempt {
     /// Returns what the shard's next owner has to find if the process is killed during a requested stop.
     pub(crate) fn stored_at_stop(&self, rules: &Rules) -> StoredAttempts {
-        let Some(retry_at) = self.outlives_process_until.filter(|until| *until > rules.now) else {
+        let Some(retry_at) = self.outlives_process_until else {
             return StoredAttempts::stopping(&self.earlier, &rules.policy);
         };
         let mut attempts = self.earlier;
@@ -167,7 +169,7 @@ impl Rules {
 
 impl Attempt {
     pub(crate) fn new(taken: Taken, call: schedule::StartedBatch) -> Self {
-        Attempt { taken, call, leads_call: false, started_at: Duration::ZERO }
+        Attempt { taken, call, leads_call: false, started_at: Duration::ZERO, remaining_work: Duration::ZERO }
     }
 
     pub(crate) fn id(&self) -> EntryId {
@@ -271,7 +273,7 @@ impl Attempt {
             Outcome::Failed { error, kind } => {
                 count_as(HandlerOutcome::from(*kind));
                 self.limit_next_batch(1, scheduler);
-                self.fail(Arc::clone(error), *kind, Duration::ZERO, rules, report)
+                self.fail(Arc::clone(error), *kind, self.remaining_work, rules, report)
             }
             Outcome::Unfinished { error, remaining, is_failure: true } => {
                 count_as(HandlerOutcome::Failed);

@@ -63,3 +63,27 @@ fn call_that_ends_during_a_stop_takes_the_wait_back() {
     world.wait(consumer, SECOND);
     assert_eq!(world.stored(consumer), [WAITING_AFTER_ONE_STOP]);
 }
+
+#[test]
+fn call_that_has_timed_out_leaves_a_wait_if_its_work_goes_on() {
+    let (mut world, consumer, ticket) = start_call();
+    world.wait(consumer, TIMEOUT);
+    world.handle(consumer, Event::CancellationDelivered(ticket.call));
+    let outcome = Outcome::Unfinished { error: "timed out".into(), remaining: 8 * SECOND, is_failure: false };
+    world.end(consumer, ticket, &outcome);
+
+    world.wait(consumer, 7 * SECOND);
+    assert_eq!(world.take(consumer, CallKind::Handler), None);
+    world.wait(consumer, 2 * SECOND);
+    let retry = world.take(consumer, CallKind::Handler).or_else(|| world.take(consumer, CallKind::Handler));
+    assert!(retry.is_some());
+}
+
+#[test]
+fn requested_stop_stores_a_wait_for_a_call_that_has_timed_out() {
+    let (mut world, consumer, _ticket) = start_call();
+    world.wait(consumer, TIMEOUT + SECOND);
+    world.handle(consumer, Event::StopRequested);
+    let stored = world.stored(consumer);
+    assert!(stored[0].starts_with(":waiting-1-0-0-0-0-"), "{stored:?}");
+}

@@ -142,7 +142,7 @@ impl Application {
                 if let Some(delivery) = &mut delivery {
                     delivery.record_status(response.status());
                 }
-                let result = response::interpret(response, secret, deadline.time_left()).await;
+                let result = response::interpret(response, secret, deadline.remaining_work()).await;
                 exchange.finish();
                 match result {
                     Err(error) if error.is::<CutOff>() => Err(self.explain_break(error.to_string()).await),

@@ -57,8 +57,12 @@ pub(super) struct Deadline {
 }
 
 impl Deadline {
-    pub(super) fn time_left(self) -> Duration {
-        self.handler_timeout.saturating_sub(self.started_at.elapsed())
+    /// Returns for how long the key waits if the sidecar loses sight of the job now.
+    ///
+    /// That is the rest of the handler timeout. A job that has outlived it gets a whole one again.
+    pub(super) fn remaining_work(self) -> Duration {
+        let time_left = self.handler_timeout.saturating_sub(self.started_at.elapsed());
+        if time_left.is_zero() { self.handler_timeout } else { time_left }
     }
 }
 
@@ -98,7 +102,7 @@ impl<'a> Exchange<'a> {
     pub(super) async fn abandon(mut self) -> Duration {
         let Some(response) = self.take_unfinished() else { return Duration::ZERO };
         let Ok(mut response) = response.await else { return Duration::ZERO };
-        let result = response::interpret(&mut response, None, self.deadline.time_left()).await;
+        let result = response::interpret(&mut response, None, self.deadline.remaining_work()).await;
         let unfinished = result.err().and_then(|error| error.downcast::<Unfinished>().ok());
         unfinished.map_or(Duration::ZERO, |unfinished| unfinished.remaining)
     }
@@ -119,6 +123,13 @@ mod tests {
     use tokio::net::TcpListener;
 
     use super::*;
+
+    #[test]
+    fn job_that_has_outlived_its_timeout_gets_another() {
+        let handler_timeout = Duration::from_secs(1);
+        let deadline = Deadline { started_at: Instant::now() - 2 * handler_timeout, handler_timeout };
+        assert_eq!(deadline.remaining_work(), handler_timeout);
+    }
 
     #[tokio::test]
     async fn request_that_is_cancelled_while_it_connects_is_not_sent() {

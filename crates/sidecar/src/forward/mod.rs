@@ -216,7 +216,7 @@ impl Route {
             remaining = exchange.abandon() => remaining,
             () = confirming => Duration::ZERO,
             // As after a 504, nothing will show when the work ends.
-            _ = self.exiting.wait() => deadline.time_left(),
+            _ = self.exiting.wait() => deadline.remaining_work(),
         };
         if remaining_work.is_zero() {
             return Err(interruption.into());

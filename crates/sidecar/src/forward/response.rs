@@ -35,7 +35,7 @@ pub(super) struct CutOff {
 
 /// Succeeds if the status is 2xx and the body is complete.
 ///
-/// `time_left` is the rest of the handler timeout, for which the application may still work after a proxy's 504.
+/// `remaining_work` is the time for which the application may still work after a proxy's 504.
 ///
 /// # Errors
 /// Returns [`CutOff`] for an incomplete 2xx, and [`struct@Declined`] for 429 or 503 with a valid
@@ -44,7 +44,7 @@ pub(super) struct CutOff {
 pub(super) async fn interpret(
     response: &mut Response,
     secret: Option<&str>,
-    time_left: Duration,
+    remaining_work: Duration,
 ) -> Result<(), BoxError> {
     let status = response.status();
     if status.is_success() {
@@ -67,7 +67,7 @@ pub(super) async fn interpret(
             Err(error.into())
         }
         (StatusCode::GATEWAY_TIMEOUT, _) => {
-            Err(Unfinished { error, remaining: delay.unwrap_or(time_left), is_failure: true }.into())
+            Err(Unfinished { error, remaining: delay.unwrap_or(remaining_work), is_failure: true }.into())
         }
         _ => Err(error.into()),
     }
