@@ -77,11 +77,16 @@ impl Handoff {
     pub(super) fn begin(context: &mut Context<'_>, revoked_at: Duration) -> Self {
         context.update_shard(|shard| shard.retain_running());
         let time_limit = context.settings().handler_timeout + context.settings().command_timeout;
+        // A group's own rebalance timeout can be shorter than the time that a call may take. Only
+        // `handoff_wait` lets a call outlast it.
+        let rebalance_ends_at = revoked_at.saturating_add(context.consumer.membership.rebalance_timeout);
+        let latest_cancel_at =
+            if context.settings().handoff_wait.is_some() { Duration::MAX } else { rebalance_ends_at };
         let calls = context.shard().retained_calls.iter().map(|(queue_id, call)| Key {
             queue_id: *queue_id,
             key_hash: call.key_hash,
             ids: call.ids().collect(),
-            cancel_at: call.running_since + time_limit,
+            cancel_at: latest_cancel_at.min(call.running_since + time_limit),
         });
         let mut keys: Vec<Key> = calls.collect();
         // The order of the calls is random, and a simulation must be repeatable.
@@ -91,8 +96,6 @@ impl Handoff {
             keys.iter().enumerate().flat_map(|(position, key)| key.ids.iter().map(move |id| (*id, position)));
         context.change_lease().retained = Arc::new(messages.collect());
         context.change_lease().retained_keys = vec![Retained::Running; keys.len()];
-        // A group's own rebalance timeout can be shorter than the time that a call may take.
-        let rebalance_ends_at = revoked_at.saturating_add(context.consumer.membership.rebalance_timeout);
         let renewed_until = keys.iter().map(|key| key.cancel_at).fold(rebalance_ends_at, Duration::max);
         Handoff {
             record_id: context.random_text(),

@@ -40,6 +40,22 @@ fn suspension_releases_the_shard_and_lets_the_call_retain_its_key() {
 }
 
 #[test]
+fn call_retains_its_key_no_longer_than_a_short_rebalance_timeout() {
+    let (mut world, consumer, ticket) = start_call();
+    let membership =
+        Membership { expires_at: 1_000 * SECOND, rebalance_timeout: 4 * SECOND, ..Membership::default() };
+    world.handle(consumer, Event::MembershipChanged(membership));
+    world.handle(consumer, Event::ShardRevoked { shard: 0, obstacle: Some(Obstacle::Suspension) });
+    assert!(!cancels(&world.wait(consumer, 3 * SECOND)));
+    assert!(world.consumers[&consumer].core.has_retained_keys());
+
+    assert!(cancels(&world.wait(consumer, 3 * SECOND)));
+    world.handle(consumer, Event::CancellationDelivered(ticket.call));
+    world.wait(consumer, 3 * SECOND);
+    assert!(!world.consumers[&consumer].core.has_retained_keys());
+}
+
+#[test]
 fn ordinary_drain_waits_for_the_call() {
     let (mut world, consumer, _ticket) = start_call();
     world.handle(consumer, Event::ShardRevoked { shard: 0, obstacle: None });
