@@ -205,7 +205,7 @@ fn parse_line(line: &Line) -> Result<Input, InputError> {
         return Err(InputError::NoTab { number, excerpt, length: line.bytes.len() });
     };
     let key = &line.bytes[..tab];
-    if let [b'"', .., b'"'] = key {
+    if let [b'"', .., b'"'] = key.trim_ascii() {
         return Err(InputError::QuotedKey { number });
     }
     let data = to_json(line.text_from(tab + 1)?, number)?;
@@ -237,6 +237,15 @@ mod tests {
         let expected =
             [(Some(1), b"a".to_vec(), r#""[draft]""#.to_owned()), (Some(4), vec![255, 0], "[{}]".to_owned())];
         assert_eq!(messages, expected);
+    }
+
+    #[test]
+    fn a_key_in_quotes_is_refused_despite_spaces_around_it() {
+        for key in [r#" "a""#, r#""a" "#] {
+            let saved = format!("{key}\tx");
+            let error = parse_input(saved.as_bytes(), 0, None).find_map(Result::err).unwrap().to_string();
+            assert!(error.starts_with("line 1: the key is in quotes"), "{error}");
+        }
     }
 
     #[test]
