@@ -81,8 +81,8 @@ pub struct ProduceArguments {
     /// are not UTF-8 appear as keyBase64
     #[arg(long, value_name = "FILE")]
     log: Option<PathBuf>,
-    /// Filter for logs on standard error, such as info or rsc_client=debug
-    #[arg(long, value_name = "FILTER", default_value = "warn", value_parser = rsc_process::logging::parse_filter)]
+    /// Filter for logs on standard error, such as warn or rsc_client=debug
+    #[arg(long, value_name = "FILTER", default_value = "info,actix_server=warn", value_parser = rsc_process::logging::parse_filter)]
     log_filter: String,
 }
 

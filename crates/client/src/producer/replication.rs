@@ -26,7 +26,10 @@ struct Unconfirmed {
 
 impl Replication {
     pub(super) fn confirmed(&self, shard: u32) {
-        self.unconfirmed.lock().take_if(|unconfirmed| unconfirmed.shard == shard);
+        let ended = self.unconfirmed.lock().take_if(|unconfirmed| unconfirmed.shard == shard);
+        if ended.is_some() {
+            tracing::info!(shard, "writes are confirmed again");
+        }
     }
 
     /// Makes [`Self::error`] return `error` until `expires_at`, or until the shard has recovered.
