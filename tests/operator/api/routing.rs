@@ -132,6 +132,10 @@ async fn stream_without_groups_keeps_its_shard_count() {
     assert_eq!(create(None).await.success()["shardCount"], 5);
 
     delete().await;
+    redis.exec(&["DEL", &rsc_protocol::keys::fence_key("orders", 0)]);
+    assert_eq!(create(None).await.success()["shardCount"], 5);
+
+    delete().await;
     redis.exec(&["XREADGROUP", "GROUP", "billing", "reader", "STREAMS", "orders:4", ">"]);
     create(Some(3)).await.expect_error(ErrorCode::ShardCountMismatch);
     redis.exec(&["XACK", "orders:4", "billing", "1-1"]);

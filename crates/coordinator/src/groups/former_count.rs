@@ -8,7 +8,7 @@ use rsc_group_core::ShardSet;
 use rsc_protocol::{ErrorCode, GroupKey, pluralize};
 use rsc_store::{ShardView, StreamView};
 
-use super::default_retention::lookup_error;
+use super::default_retention::{existing_shards, lookup_error};
 
 /// Returns the shard count for `group`, which is the first of its stream.
 ///
@@ -23,9 +23,15 @@ pub(super) async fn shard_count_of_first(
     let Some(messages) = storage.store.message_store() else { return Ok(of_new_stream) };
     let prefix = group.stream_prefix();
     let failed = |cause| lookup_error(storage, group, &cause);
-    // Every layout raises the fence of shard 0. Producers can write it, so its count is checked.
-    let fences = messages.fences(prefix, &ShardSet::from(0..1), None, None).await.map_err(failed)?;
-    let former = fences.get(&0).and_then(|fence| fence.layout).map(|layout| layout.shard_count);
+    // Every layout raises the fence of shard 0, so the others are read only if that one is lost.
+    let mut fences = messages.fences(prefix, &ShardSet::from(0..1), None, None).await.map_err(failed)?;
+    if fences.values().all(|fence| fence.layout.is_none()) {
+        let existing = existing_shards(storage, messages, group, of_new_stream).await?;
+        fences = messages.fences(prefix, &existing, None, None).await.map_err(failed)?;
+    }
+    let newest = fences.values().filter_map(|fence| fence.layout).max_by_key(|layout| layout.epoch);
+    // Producers can write a fence, so its count is checked.
+    let former = newest.map(|layout| layout.shard_count);
     let Some(former) = former.filter(|count| *count != of_new_stream && *count > 0) else {
         return Ok(of_new_stream);
     };
