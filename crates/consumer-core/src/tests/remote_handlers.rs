@@ -103,3 +103,16 @@ fn requested_stop_stores_a_wait_for_a_call_that_has_timed_out() {
     let stored = world.stored(consumer);
     assert!(stored[0].starts_with(":waiting-1-0-0-0-0-"), "{stored:?}");
 }
+
+#[test]
+fn report_says_why_a_key_waits_for_work_that_may_go_on() {
+    let unfinished =
+        Outcome::Unfinished { error: "stopped".into(), remaining: 8 * SECOND, is_failure: false };
+    let cause = "the last attempt was interrupted, and its work may still be running";
+    for (outcome, expected) in [(unfinished, Some(cause)), (Outcome::Declined(8 * SECOND), None)] {
+        let (mut world, consumer, ticket) = start_call();
+        world.end(consumer, ticket, &outcome);
+        world.wait(consumer, 3 * SECOND);
+        assert_eq!(world.report(consumer).keys[0].last_error.as_deref(), expected);
+    }
+}

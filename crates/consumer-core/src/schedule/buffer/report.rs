@@ -31,6 +31,7 @@ const ROWS_BY_QUEUE_LENGTH: usize = 5;
 const ROWS_FOR_RUNNING: usize = 10;
 /// More rows would not fit into a page of the key list, so they are not built.
 const MAX_KEYS_PER_PAGE: usize = 100;
+const UNFINISHED_WORK: &str = "the last attempt was interrupted, and its work may still be running";
 
 /// How many blocked keys, besides the oldest, are checked per round for being still pending.
 const CHECKS_PER_ROUND: usize = 256;
@@ -229,7 +230,7 @@ impl Buffer {
             state: row.state,
             key: queue.and_then(KeyQueue::first_key),
             attempts: row.attempts,
-            last_error: queue.and_then(KeyQueue::failed).as_ref().map(short_error),
+            last_error: queue.and_then(|queue| reported_error(queue, row)),
             queue_length: row.length,
             running_ms: queue.and_then(|queue| running_ms(queue, now)),
         }
@@ -266,7 +267,7 @@ impl Buffer {
                 (RowId::Queue(None), Some(queue)) => queue.len_of_first_key() as u64,
                 _ => row.length,
             },
-            error: failed.as_ref().map(short_error),
+            error: queue.and_then(|queue| reported_error(queue, row)),
             failing_ms: failed.map(|failed| to_millis(failed.failing_for(retry_at))),
             due_at: row.due.map(|due| to_millis(clock_origin.saturating_add(due))),
         }
@@ -383,8 +384,14 @@ fn running_ms(queue: &KeyQueue, now: Duration) -> Option<u64> {
     is_reported.then(|| to_millis(elapsed))
 }
 
-fn short_error(failed: &FailedMessage) -> String {
-    shorten_error(failed.error()).to_owned()
+/// Returns the last error of a queue's first message, or else why it waits although it has never failed.
+fn reported_error(queue: &KeyQueue, row: &Row) -> Option<String> {
+    if let Some(failed) = queue.failed() {
+        return Some(shorten_error(failed.error()).to_owned());
+    }
+    // Without a failure, only unfinished work sets the time of the retry. A decline does not.
+    let awaits_work = row.state == KeyState::Delayed && row.due.is_some_and(|due| due <= queue.retry_at());
+    awaits_work.then(|| UNFINISHED_WORK.to_owned())
 }
 
 fn to_millis(time: Duration) -> u64 {
