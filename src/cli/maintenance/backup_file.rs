@@ -15,7 +15,8 @@ const FORMAT: &str = "rsc-backup";
 const VERSION: u64 = 1;
 /// A header has about 150 bytes. The limit keeps a wrong file of one long line out of memory.
 const MAX_HEADER_BYTES: usize = 64 << 10;
-/// A line holds one group with its history.
+/// A line holds one group, of up to 64 MiB under the default limits, and about 1,000 history entries of up to
+/// 32 KiB. Both are JSON, which quoting can double.
 const MAX_LINE_BYTES: usize = 256 << 20;
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -171,8 +172,8 @@ pub(super) enum FileError {
 #[derive(Debug)]
 pub(super) struct BackupFile {
     pub(super) header: Header,
-    /// The numbered lines between the header and the trailer.
-    lines: Vec<(u64, String)>,
+    /// The lines between the header and the trailer.
+    lines: Vec<text_input::Line>,
 }
 
 #[derive(Debug)]
@@ -184,28 +185,32 @@ pub(super) enum Entry {
 impl BackupFile {
     /// Reads a backup, without its blank lines. Any other file is refused after its first line.
     pub(super) fn read(input: impl Read) -> Result<Self, FileError> {
-        let text_of = |line: io::Result<text_input::Line>| match line {
+        let checked = |line: io::Result<text_input::Line>| match line {
             Ok(line) if line.is_blank() => None,
-            line => Some(line.and_then(|line| Ok((line.number, line.text()?.to_owned())))),
+            Ok(line) => match line.text() {
+                Ok(_) => Some(Ok(line)),
+                Err(error) => Some(Err(error)),
+            },
+            Err(error) => Some(Err(error)),
         };
         let mut lines = text_input::Lines::new(input, MAX_HEADER_BYTES)?;
-        let Some((_, first)) = lines.find_map(text_of).transpose()? else {
+        let Some(first) = lines.find_map(checked).transpose()? else {
             return Err(FileError::NotABackup("it is empty".to_owned()));
         };
-        let header = header(&first)?;
+        let header = header(first.text()?)?;
         lines.set_max_line_bytes(MAX_LINE_BYTES);
-        let mut lines = lines.filter_map(text_of).collect::<io::Result<Vec<_>>>()?;
-        let Some((_, last)) = lines.pop() else {
+        let mut lines = lines.filter_map(checked).collect::<io::Result<Vec<_>>>()?;
+        let Some(last) = lines.pop() else {
             return Err(FileError::Incomplete("it ends after its first line".to_owned()));
         };
-        let Ok(Line::End { groups, tombstones }) = serde_json::from_str(&last) else {
+        let Ok(Line::End { groups, tombstones }) = serde_json::from_slice(&last.bytes) else {
             return Err(FileError::Incomplete("its last line is missing".to_owned()));
         };
         let file = BackupFile { header, lines };
         let mut groups_found = 0_u64;
         let mut tombstones_found = 0_u64;
         let mut first_lines: BTreeMap<(String, String), u64> = BTreeMap::new();
-        for ((line, _), entry) in file.lines.iter().zip(file.entries()) {
+        for (line, entry) in file.lines.iter().zip(file.entries()) {
             let names = match entry? {
                 Entry::Group(group) => {
                     groups_found += 1;
@@ -216,9 +221,14 @@ impl BackupFile {
                     (tombstone.stream_prefix, tombstone.consumer_group)
                 }
             };
-            if let Some(first) = first_lines.insert(names.clone(), *line) {
+            if let Some(first) = first_lines.insert(names.clone(), line.number) {
                 let (stream_prefix, consumer_group) = names;
-                return Err(FileError::Duplicate { stream_prefix, consumer_group, first, second: *line });
+                return Err(FileError::Duplicate {
+                    stream_prefix,
+                    consumer_group,
+                    first,
+                    second: line.number,
+                });
             }
         }
         if (groups_found, tombstones_found) != (groups, tombstones) {
@@ -233,11 +243,11 @@ impl BackupFile {
 
     /// Parses the entries in file order.
     pub(super) fn entries(&self) -> impl Iterator<Item = Result<Entry, FileError>> + '_ {
-        self.lines.iter().map(|(line, text)| match serde_json::from_str(text) {
+        self.lines.iter().map(|line| match serde_json::from_slice(&line.bytes) {
             Ok(Line::Group(group)) => Ok(Entry::Group(group)),
             Ok(Line::Tombstone(tombstone)) => Ok(Entry::Tombstone(tombstone)),
-            Ok(Line::Header(_) | Line::End { .. }) => Err(FileError::MisplacedLine(*line)),
-            Err(error) => Err(FileError::Line { line: *line, source: error }),
+            Ok(Line::Header(_) | Line::End { .. }) => Err(FileError::MisplacedLine(line.number)),
+            Err(error) => Err(FileError::Line { line: line.number, source: error }),
         })
     }
 }
