@@ -13,12 +13,11 @@ from decimal import Decimal
 from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
-from . import _changes, _native, _non_finite
-from ._aliases import AliasCheck
+from . import _aliases, _changes, _native, _non_finite
 from .errors import InvalidMessageError
 
 if TYPE_CHECKING:
-    from pydantic import TypeAdapter, ValidationError
+    from pydantic import ValidationError
 
 # These limit the description of a validation error, whose size the message determines.
 _MAX_PROBLEMS = 5
@@ -132,36 +131,29 @@ def parse(document: bytes, model: Any) -> Any:
     except ImportError as error:
         error.add_note("hint: Message.parse needs `pip install pydantic`; Message.data does not")
         raise
-    validator = getattr(model, "__pydantic_validator__", None)
     try:
-        adapter, aliases = _parser(model, validator)
-    except TypeError:
-        # `Annotated` can make a type unhashable.
-        adapter, aliases = _parser.__wrapped__(model, validator)
-    try:
-        parsed = adapter.validate_json(document)
+        return _validator(model).validate_json(document)
     except pydantic.ValidationError as error:
         description = _describe(error)
-    else:
-        ignored = aliases.first_ignored(parsed, document)
-        if ignored is None:
-            return parsed
-        description = (
-            f"{ignored[:_MAX_PROBLEM_LENGTH]}: the value would be ignored, because its field is "
-            "read under another name; add the stored name to the field's validation_alias"
-        )
+    except _aliases.AliasError as error:
+        description = str(error)
     # Outside the `except` block, so that pydantic's error, which quotes the input, is not chained.
     raise MismatchError(description)
 
 
-@functools.lru_cache(maxsize=256)
-def _parser(model: Any, _validator: Any) -> tuple[TypeAdapter[Any], AliasCheck]:
-    """`model_rebuild` replaces the model's own validator, so the cache follows it."""
-    from pydantic import TypeAdapter
+def _validator(model: Any) -> Any:
+    declared = getattr(model, "__pydantic_validator__", None)
+    try:
+        return _cached_validator(model, declared)
+    except TypeError:
+        # `Annotated` can make a type unhashable.
+        return _aliases.validator_for(model)
 
-    adapter = TypeAdapter(model)
-    # With `defer_build`, the schema is a mapping that builds itself when it is read.
-    return adapter, AliasCheck(dict(adapter.core_schema))
+
+@functools.lru_cache(maxsize=256)
+def _cached_validator(model: Any, _declared: Any) -> Any:
+    """`model_rebuild` replaces the model's own validator, so the cache follows it."""
+    return _aliases.validator_for(model)
 
 
 def _describe(error: ValidationError) -> str:

@@ -363,8 +363,7 @@ class Message:
         Raises:
             DecodeError: The data is missing or invalid. The error names the invalid fields, and
                 omits their values. Like any exception in a handler, it has the message retried.
-                It is also raised if a field would get its default instead of the stored value,
-                because it is stored under one name and read under another.
+                It is also raised for a type whose aliases could lose a stored value.
             ImportError: pydantic is not installed.
         """
         document = self._field(DATA_FIELD)

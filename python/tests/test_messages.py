@@ -1,5 +1,6 @@
 """The content of messages, and the messages that an application constructs for its tests."""
 
+import base64
 import contextlib
 import enum
 import math
@@ -7,11 +8,12 @@ import re
 import subprocess
 import sys
 import traceback
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from types import MappingProxyType
-from typing import Annotated, Any, Literal, NotRequired, Self, TypedDict
+from typing import Annotated, Any, NotRequired, Self, TypedDict
 from uuid import UUID
 
 import pydantic
@@ -223,13 +225,6 @@ class RoundedPrice(Price):
         return self
 
 
-class RenamedPrice(Price):
-    @pydantic.model_validator(mode="before")
-    @classmethod
-    def rename(cls, data: dict[str, int]) -> dict[str, int]:
-        return {"cents": data["inCents"]} if "inCents" in data else data
-
-
 class Cancelled(pydantic.BaseModel):
     reason: str = ""
 
@@ -239,79 +234,121 @@ class Charge(pydantic.BaseModel, strict=True, extra="forbid"):
     day: date = date(2030, 1, 2)
 
 
-class Invoice(pydantic.BaseModel):
-    items: list[Charge]
-
-
-class Purchase(pydantic.BaseModel):
-    kind: Literal["purchase"] = "purchase"
-    cents: int = Field(0, serialization_alias="inCents")
-
-
-class Refund(pydantic.BaseModel):
-    kind: Literal["refund"] = "refund"
-    cents: int = Field(0, alias="inCents")
+class Bundle(Price):
+    parts: list[Bundle] = []
 
 
 class Discount(TypedDict):
     cents: NotRequired[Annotated[int, Field(serialization_alias="inCents")]]
 
 
+class Names(pydantic.BaseModel):
+    names: list[str]
+    first: str = Field("", validation_alias=AliasPath("names", 0), serialization_alias="given")
+
+
+class Successor(pydantic.BaseModel):
+    old: int
+    new: int = Field(validation_alias=AliasChoices("new", "old"))
+
+
 PRICE = Price(cents=500)
-
-
-@pytest.mark.parametrize(
-    ("data", "path"),
-    [
-        (PRICE, "inCents"),
-        (RoundedPrice(cents=500), "inCents"),
-        (Fee(500), "cents"),
-        (holding(dict[int, list[Price | None]], {7: [None, PRICE]}), "held.7.1.inCents"),
-        (holding(pydantic.Json[Price], PRICE), "held.inCents"),
-        (holding(Charge | Cancelled, Charge(cents=500)), "held.inCents"),
-        (holding(Cancelled | Price, PRICE), "held.inCents"),
-        (holding(list[Charge] | list[Cancelled], [Charge(cents=500)]), "held.0.inCents"),
-        (holding(Invoice | Cancelled, Invoice(items=[Charge(cents=500)])), "held.items.0.inCents"),
-        (holding(Discount, {"cents": 500}), "held.inCents"),
-        (pydantic.RootModel[list[Price]]([PRICE]), "0.inCents"),
-        (holding(int, 500, Field(0, validation_alias="other")), "held"),
-        (holding(int, 500, Field(0, validation_alias=AliasPath("other", 0))), "held"),
-        (holding(int, 500, Field(0, serialization_alias="other"), extra="allow"), "other"),
-        (holding(int, 500, Field(0, serialization_alias="other"), defer_build=True), "other"),
-        (holding(int, 500, Field(0, alias="other"), validate_by_alias=False), "other"),
-        (holding(int, 5, 0, alias_generator=AliasGenerator(serialization_alias=str.upper)), "HELD"),
-    ],
-)
-def test_parse_fails_instead_of_ignoring_a_stored_value(data: object, path: str) -> None:
-    with pytest.raises(rsc.DecodeError, match=f": {path}: the value would be ignored"):
-        rsc.Message("a", data).parse(type(data))
 
 
 @pytest.mark.parametrize(
     "data",
     [
-        Price(cents=0),
-        RenamedPrice(cents=500),
+        PRICE,
+        RoundedPrice(cents=500),
+        Bundle(cents=1, parts=[Bundle(cents=2)]),
+        Successor(old=1, new=2),
+        Fee(500),
         holding(Fee, Fee(500)),
+        holding(Discount, {"cents": 500}),
+        holding(dict[int, Sequence[Price | None]], {7: [None, PRICE]}),
+        holding(pydantic.Json[Price], PRICE),
+        holding(list[pydantic.OnErrorOmit[Charge]], [Charge(cents=500)]),
+        holding(Cancelled | Price, PRICE),
+        holding(list[Charge] | list[Cancelled], [Charge(cents=500)]),
         holding(Charge | Cancelled, Cancelled(reason="inCents")),
-        holding(Purchase | Refund, Refund(inCents=500)),
+        pydantic.RootModel[list[Price]]([PRICE]),
         holding(int, 500, 0, alias_generator=str.upper),
-        holding(int, 500, Field(0, validation_alias="other"), populate_by_name=True),
-        holding(int, 500, Field(0, validation_alias=AliasChoices("other", "held"))),
-        holding(tuple[Price, dict[str, int]], (Price(cents=0), {"inCents": 500})),
+        holding(int, 500, 0, alias_generator=AliasGenerator(serialization_alias=str.upper)),
+        holding(int, 500, Field(0, validation_alias="other")),
+        holding(int, 500, Field(0, validation_alias=AliasPath("other", 0))),
+        holding(int, 500, Field(0, serialization_alias="other"), extra="allow"),
+        holding(int, 500, Field(0, serialization_alias="other"), defer_build=True),
+        holding(int, 500, Field(0, alias="other"), validate_by_alias=False),
     ],
 )
-def test_parse_accepts_aliases_that_lose_nothing(data: object) -> None:
+def test_parse_reads_a_field_under_its_stored_key(data: object) -> None:
     assert rsc.Message("a", data).parse(type(data)) == data
 
 
-def test_parse_ignores_a_stored_name_beside_the_one_that_it_reads() -> None:
-    assert rsc.Message("a", {"cents": 500, "inCents": 1}).parse(Price) == PRICE
+def test_parse_reads_a_stored_key_within_a_lazy_iterable() -> None:
+    assert list(rsc.Message("a", [PRICE]).parse(Iterable[Price])) == [PRICE]
 
 
-@pytest.mark.parametrize("extra", [{"tip": {"inCents": 1}}, {"note": "inCents"}])
-def test_parse_ignores_a_stored_name_within_unknown_data(extra: dict[str, object]) -> None:
-    assert rsc.Message("a", extra).parse(Price | Cancelled) == Price(cents=0)
+def test_parse_prefers_the_declared_key_and_leaves_the_class_unchanged() -> None:
+    assert rsc.Message("a", {"inCents": 1, "cents": 500}).parse(Price) == PRICE
+    assert pydantic.TypeAdapter(list[Price]).validate_python([{"inCents": 1}])[0].cents == 0
+
+
+class Swapped(pydantic.BaseModel):
+    debit: int = Field(0, serialization_alias="credit")
+    credit: int = Field(0, serialization_alias="debit")
+
+
+class Refund(pydantic.BaseModel):
+    cents: int = Field(0, alias="inCents")
+
+
+class Checked(Price):
+    @pydantic.model_validator(mode="before")
+    @classmethod
+    def fill_in(cls, data: dict[str, int]) -> dict[str, int]:
+        return {"cents": 0} | data
+
+
+class Constructed(pydantic.BaseModel):
+    prices: tuple[Price, Price]
+
+    def __init__(self, **data: Any) -> None:
+        super().__init__(**data)
+
+
+FROM_BASE64 = pydantic.BeforeValidator(base64.b64decode)
+
+
+@pytest.mark.parametrize(
+    ("model", "reason"),
+    [
+        (Swapped, "Swapped.credit is stored as 'debit', where Swapped.debit reads other data"),
+        (Names, "Names.names is stored as 'names', where Names.first reads other data"),
+        (
+            type(holding(list[Any], [], Field(validation_alias=AliasPath("held", 0)))),
+            "Holder.held is stored as 'held', where Holder.held reads other data",
+        ),
+        (Price | Refund, "Price.cents is stored as 'inCents', but does not read that key"),
+        (Checked, "Checked.cents is stored as 'inCents', but"),
+        (Constructed, "Price.cents is stored as 'inCents', but"),
+        (Annotated[pydantic.Json[Price], FROM_BASE64], "Price.cents is stored as 'inCents', but"),
+        (Annotated[Price, pydantic.PlainValidator(Price.model_validate)], "Price.cents is stored"),
+    ],
+)
+def test_parse_refuses_a_type_that_could_lose_a_stored_value(model: object, reason: str) -> None:
+    with pytest.raises(rsc.DecodeError, match=reason):
+        rsc.Message("a", {}).parse(model)
+
+
+def test_parse_accepts_custom_code_if_the_field_reads_its_stored_key() -> None:
+    class Cured(Constructed):
+        prices: tuple[Any, Any] = Field(
+            validation_alias=AliasChoices("prices", "pair"), serialization_alias="pair"
+        )
+
+    data = Cured(prices=(1, 2))
+    assert rsc.Message("a", data).parse(Cured) == data
 
 
 def test_key_is_text() -> None:
