@@ -1,23 +1,15 @@
-//! Maps the client's errors to the exceptions in `rsc.errors`.
+//! Raises the client's errors as the exceptions in `rsc.errors`.
 
 use pyo3::prelude::*;
-use rsc_client::consumer::MemberRejected;
-use rsc_client::producer::PublishError;
-use rsc_client::{ErrorClass, RequestError, StartError};
+use rsc_client::ErrorClass;
 
 /// The description of an exception. Unlike a [`PyErr`], it holds no Python object.
 #[derive(Clone, Debug)]
-pub(crate) struct Failure {
-    /// The name of a class in `rsc.errors`.
-    class: &'static str,
-    message: String,
-    /// Set for subclasses of `PublishError`.
-    is_retryable: Option<bool>,
-}
+pub(crate) struct Failure(rsc_client::Failure);
 
 impl Failure {
     pub(crate) fn new(class: &'static str, message: impl ToString) -> Self {
-        Failure { class, message: message.to_string(), is_retryable: None }
+        Failure(rsc_client::Failure::new(class, message))
     }
 
     pub(crate) fn internal() -> Self {
@@ -31,9 +23,14 @@ impl<'py> IntoPyObject<'py> for Failure {
     type Error = PyErr;
 
     fn into_pyobject(self, py: Python<'py>) -> PyResult<Self::Output> {
-        let exception = py.import("rsc.errors")?.getattr(self.class)?.call1((self.message,))?;
-        if let Some(is_retryable) = self.is_retryable {
-            exception.setattr("is_retryable", is_retryable)?;
+        let class = match self.0.class {
+            // Python has no child process, and another name for the base class.
+            "SidecarError" | "RscError" => "Error",
+            class => class,
+        };
+        let exception = py.import("rsc.errors")?.getattr(class)?.call1((self.0.message,))?;
+        if self.0.is_retryable {
+            exception.setattr("is_retryable", true)?;
         }
         Ok(exception)
     }
@@ -46,29 +43,8 @@ impl From<Failure> for PyErr {
     }
 }
 
-impl From<StartError> for Failure {
-    fn from(error: StartError) -> Self {
-        Failure::new(error.class(), error)
-    }
-}
-
-impl From<RequestError> for Failure {
-    fn from(error: RequestError) -> Self {
-        Failure::new(error.class(), error)
-    }
-}
-
-impl From<MemberRejected> for Failure {
-    fn from(error: MemberRejected) -> Self {
-        match error {
-            MemberRejected::TaskFailed { .. } => Failure::new("Error", error),
-            _ => Failure::new(error.class(), error),
-        }
-    }
-}
-
-impl From<PublishError> for Failure {
-    fn from(error: PublishError) -> Self {
-        Failure { is_retryable: Some(error.is_retryable()), ..Failure::new(error.class(), error) }
+impl<E: ErrorClass> From<E> for Failure {
+    fn from(error: E) -> Self {
+        Failure(rsc_client::Failure::of(&error))
     }
 }

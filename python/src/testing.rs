@@ -4,19 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pyo3::prelude::*;
-use rsc_client::consumer::testing::{InspectionError, Inspector};
+use rsc_client::consumer::testing::Inspector;
 
 use crate::batch::Message;
-use crate::error::Failure;
 use crate::operation::Operation;
 use crate::process::Process;
 use crate::validity::Validity;
-
-impl From<InspectionError> for Failure {
-    fn from(error: InspectionError) -> Self {
-        Failure::new(if error.is_unknown_name() { "RejectedError" } else { "Error" }, error)
-    }
-}
 
 #[pyfunction]
 pub(crate) fn wait_until_consumed(

@@ -41,7 +41,7 @@ mod transport;
 pub use credentials::Credentials;
 pub use error::{OtherDeployment, RequestError, SettingProblem, StartError, TokenError};
 #[doc(hidden)]
-pub use error_class::ErrorClass;
+pub use error_class::{ErrorClass, Failure};
 #[cfg(feature = "https")]
 pub use http::install_crypto_provider;
 #[doc(inline)]

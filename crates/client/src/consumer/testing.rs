@@ -66,14 +66,6 @@ pub enum InspectionError {
     Reply(#[from] RedisClientError),
 }
 
-impl InspectionError {
-    /// Returns whether the test has named a stream or a group that does not exist.
-    #[must_use]
-    pub fn is_unknown_name(&self) -> bool {
-        matches!(self, Self::UnknownStream(_) | Self::UnknownGroup { .. })
-    }
-}
-
 type Fields = Vec<(Vec<u8>, Vec<u8>)>;
 
 /// The unfinished messages of one key.

@@ -5,6 +5,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use rsc_client::Failure;
 use rsc_client::consumer::{BoxError, CallControl, Consumer, ConsumerBuilder, Interrupted, Message};
 use rsc_process::log_writer;
 use serde_json::{Value, json};
@@ -12,7 +13,7 @@ use tokio::sync::oneshot::error::RecvError;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 
-use super::json::{Batches, Failure, Outcome};
+use super::json::{Batches, Outcome};
 use super::parent::{Call, Parent};
 
 /// The parent counts as blocked if it has not passed a cancellation on within this time.

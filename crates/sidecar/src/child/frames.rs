@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use rsc_client::Failure;
 use rsc_client::consumer::Message;
 use rsc_client::producer::{self, CallStamp, FailureCount, PublishError, Published};
 use serde::Serialize;
@@ -9,7 +10,7 @@ use serde_json::Value;
 use thiserror::Error;
 use tokio::io::{AsyncRead, AsyncReadExt};
 
-use super::json::{Event, Failure, Request};
+use super::json::{Event, Request};
 use crate::trace_context;
 
 const JSON: u8 = 0;
@@ -315,7 +316,7 @@ impl Writer<'_> {
                 }
                 Err(error) => {
                     self.0.push(RESULT_FAILED);
-                    self.bytes(serde_json::to_vec(&Failure::from(error)).unwrap_or_default());
+                    self.bytes(serde_json::to_vec(&Failure::of(error)).unwrap_or_default());
                 }
             }
         }

@@ -4,9 +4,8 @@ use std::num::NonZeroUsize;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use rsc_client::consumer::{BoxError, Declined, Interrupted, MemberRejected, Permanent};
-use rsc_client::producer::PublishError;
-use rsc_client::{ErrorClass, NameStyle, RequestError, StartError};
+use rsc_client::Failure;
+use rsc_client::consumer::{BoxError, Declined, Interrupted, Permanent};
 use rsc_protocol::monitoring::FieldText;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -121,46 +120,4 @@ pub(super) enum Event<'a> {
         cause: &'static str,
         reason: String,
     },
-}
-
-/// The description of an error for the parent to throw.
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-pub(super) struct Failure {
-    /// The kind of error, for which each parent has a class.
-    class: &'static str,
-    message: String,
-    is_retryable: bool,
-}
-
-impl Failure {
-    pub(super) fn new(class: &'static str, message: impl ToString) -> Self {
-        Failure { class, message: message.to_string(), is_retryable: false }
-    }
-
-    /// Names the options in `error` as the parent spells them.
-    pub(super) fn of_start(error: &StartError, style: NameStyle) -> Self {
-        Failure::new(error.class(), error.describe(style))
-    }
-}
-
-impl From<RequestError> for Failure {
-    fn from(error: RequestError) -> Self {
-        Failure::new(error.class(), error)
-    }
-}
-
-impl From<MemberRejected> for Failure {
-    fn from(error: MemberRejected) -> Self {
-        match error {
-            MemberRejected::TaskFailed { .. } => Failure::new("SidecarError", error),
-            _ => Failure::new(error.class(), error),
-        }
-    }
-}
-
-impl From<&PublishError> for Failure {
-    fn from(error: &PublishError) -> Self {
-        Failure { is_retryable: error.is_retryable(), ..Failure::new(error.class(), error) }
-    }
 }

@@ -23,10 +23,10 @@ use anyhow::Context;
 use futures_util::FutureExt;
 use listenfd::ListenFd;
 use parking_lot::Mutex;
-use rsc_client::NameStyle;
 use rsc_client::group::Group;
 use rsc_client::metrics::Exporter;
 use rsc_client::producer::{CallStamp, Message, Producer, ProducerFactory, PublishError};
+use rsc_client::{Failure, NameStyle};
 use rsc_process::logging::{LogFormat, keep_only_warnings};
 use rustix::io::Errno;
 use rustix::process::Signal;
@@ -41,7 +41,7 @@ use tokio::time::{sleep, timeout};
 use self::consumer::Control;
 use self::frames::{Answer, Incoming};
 use self::group::Operation;
-use self::json::{Batches, Event, Failure, Greeting, Hello, Outcome, Request};
+use self::json::{Batches, Event, Greeting, Hello, Outcome, Request};
 use self::parent::{Output, PING_INTERVAL, Parent};
 use self::settings::Settings;
 use self::wills::SharedWills;
@@ -367,7 +367,7 @@ impl Child {
 
     fn publish(&mut self, id: u64, client: u64, stamp: CallStamp, messages: Vec<Message>) {
         let Some(Client::Producer(producer)) = self.clients.get(client) else {
-            return self.parent.refuse(id, &Failure::from(&PublishError::Closed));
+            return self.parent.refuse(id, &Failure::of(&PublishError::Closed));
         };
         self.reply_later(id, async move {
             let results = producer.publish_stamped(messages, stamp).await;

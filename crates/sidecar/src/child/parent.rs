@@ -6,13 +6,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use rsc_client::NameStyle;
 use rsc_client::consumer::{BoxError, Declined, Interrupted, Message};
+use rsc_client::{Failure, NameStyle};
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::sync::{Notify, oneshot};
 
 use super::frames::{Answer, Outgoing, TooLong};
-use super::json::{Event, Failure, Outcome};
+use super::json::{Event, Outcome};
 
 /// Has room for the calls of a busy consumer, so that the outbox seldom grows.
 const OUTBOX_BYTES: usize = 8 << 10;

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use rsc_client::Failure;
 use rsc_client::connection::{Caller, CallerKind, Variables};
 use rsc_client::consumer::ConsumerBuilder;
 use rsc_client::group::GroupBuilder;
@@ -11,7 +12,6 @@ use rsc_client::producer::ProducerBuilder;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::json::Failure;
 use super::parent::Parent;
 use super::wills::SharedWills;
 

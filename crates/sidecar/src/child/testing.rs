@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use rsc_client::consumer::testing::{InspectionError, Inspector};
+use rsc_client::Failure;
+use rsc_client::consumer::testing::Inspector;
 use serde::Deserialize;
 use serde_json::json;
 
 use super::frames::Answer;
-use super::json::Failure;
 
 #[derive(Deserialize)]
 pub(super) struct Inspection {
@@ -30,12 +30,6 @@ enum Question {
 
 impl Inspection {
     pub(super) async fn run(self) -> Result<Answer, Failure> {
-        self.answer().await.map_err(|error| {
-            Failure::new(if error.is_unknown_name() { "RejectedError" } else { "RscError" }, error)
-        })
-    }
-
-    async fn answer(self) -> Result<Answer, InspectionError> {
         let Inspection { redis, stream, group, question, .. } = self;
         let mut inspector = Inspector::connect(&redis, &stream, &group).await?;
         Ok(match question {
