@@ -4,9 +4,6 @@ pytest loads this module in every project of the environment. It is therefore ou
 package, and imports that only for a test that uses the fixture.
 """
 
-# Before 8.4.2, pytest evaluates the annotations of every fixture.
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
@@ -17,8 +14,9 @@ if TYPE_CHECKING:
     from rsc.testing import Deployment
 
 
+# The name is quoted, because before 8.4.2, pytest evaluates the annotations of every fixture.
 @pytest.fixture
-def rsc_deployment() -> Iterator[Deployment]:
+def rsc_deployment() -> Iterator["Deployment"]:
     """A private Redis and coordinator for one test. See `rsc.testing.Deployment`.
 
     During the test, `RSC_COORDINATOR` and `RSC_REDIS_URL` name these servers, and the other `RSC_*`

@@ -1,7 +1,5 @@
 """Exports the Rust client's metrics through `prometheus_client`, if that is installed."""
 
-from __future__ import annotations
-
 import functools
 from typing import TYPE_CHECKING
 
@@ -20,7 +18,7 @@ HELP = "See docs/reference/metrics.md of Redis Stream Coordinator."
 class MetricsCollector:
     """Reads the metrics of all consumers and producers of the calling process."""
 
-    def collect(self) -> list[Metric]:
+    def collect(self) -> list["Metric"]:
         """Returns the current values. `prometheus_client` calls it for each scrape."""
         from prometheus_client import Metric
 

@@ -1,7 +1,5 @@
 """Exceptions. An argument of the wrong type raises the built-in `TypeError`."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from datetime import timedelta
@@ -98,7 +96,7 @@ class ProducerClosedError(PublishError, ClosedError):
 class BatchPublishError(PublishError):
     """At least one message of a batch failed."""
 
-    results: Sequence[Published | PublishError] = ()
+    results: Sequence["Published | PublishError"] = ()
     """The result of each message, in the order of the batch."""
 
 
