@@ -14,7 +14,7 @@ use moka::sync::Cache;
 use super::limits::{RateLimited, RateLimiter, rate_limit_address};
 
 /// How long an idle client is recognized by its path.
-const KNOWN_PATH_TTL: Duration = Duration::from_secs(600);
+const KNOWN_PATH_TTL: Duration = Duration::from_mins(10);
 const MAX_KNOWN_PATHS: u64 = 100_000;
 
 /// Where a request comes from and what it asks for.

@@ -493,6 +493,8 @@ fn credential(key: &hmac::Key, user: &str, password: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     const LOCALHOST: Source<'_> = Source {
@@ -571,8 +573,9 @@ mod tests {
             "Basic YW5uYQ==",
         ] {
             let rejected = auth.authenticate(header.as_bytes(), LOCALHOST).await;
-            assert!(
-                matches!(rejected, Err(AuthError::MalformedHeader | AuthError::Token(_))),
+            assert_matches!(
+                rejected,
+                Err(AuthError::MalformedHeader | AuthError::Token(_)),
                 "{header:?}: {rejected:?}"
             );
         }
@@ -584,10 +587,10 @@ mod tests {
     async fn blocks_address_after_failed_logins() {
         let auth = with_users();
         for _ in 0..10 {
-            assert!(matches!(basic(&auth, "anna:x").await, Err(AuthError::WrongCredentials)));
+            assert_matches!(basic(&auth, "anna:x").await, Err(AuthError::WrongCredentials));
         }
         for pair in ["anna:a:b", "missing:x"] {
-            assert!(matches!(basic(&auth, pair).await, Err(AuthError::RateLimited(_))), "{pair}");
+            assert_matches!(basic(&auth, pair).await, Err(AuthError::RateLimited(_)), "{pair}");
         }
         let elsewhere = Source { address: Some([10, 0, 0, 1].into()), ..LOCALHOST };
         assert!(auth.log_in("anna", "a:b", elsewhere).await.is_ok());
@@ -616,7 +619,7 @@ mod tests {
         let source = |path| Source { path, ..LOCALHOST };
         for _ in 0..9 {
             let wrong = auth.log_in("anna", "x", source("/first")).await;
-            assert!(matches!(wrong, Err(AuthError::RateLimited(_))), "{wrong:?}");
+            assert_matches!(wrong, Err(AuthError::RateLimited(_)));
         }
         auth.log_in("anna", "a:b", source("/first")).await.unwrap();
         // The tenth failure uses up the user's allowance.
@@ -671,7 +674,7 @@ mod tests {
         let guesses = ["wrong"; 10].into_iter().chain(["right"]);
         let results =
             futures_util::future::join_all(guesses.map(|guess| auth.log_in("a", guess, LOCALHOST))).await;
-        assert!(matches!(results[10], Err(AuthError::RateLimited(_))), "{results:?}");
+        assert_matches!(results[10], Err(AuthError::RateLimited(_)));
     }
 
     #[tokio::test]

@@ -187,12 +187,12 @@ mod tests {
 
     #[test]
     fn round_trips_with_same_secret_only() {
-        let tokens = TokenCodec::new(SECRET, Duration::from_secs(60)).unwrap();
+        let tokens = TokenCodec::new(SECRET, Duration::from_mins(1)).unwrap();
         let (token, claims) = tokens.issue("anna", "c", 0).unwrap();
         assert_eq!(tokens.verify(&token), Ok(claims.clone()));
         assert_eq!(claims.exp - claims.iat, 60);
         assert_eq!(
-            TokenCodec::new(&[7; 32], Duration::from_secs(60)).unwrap().verify(&token),
+            TokenCodec::new(&[7; 32], Duration::from_mins(1)).unwrap().verify(&token),
             Err(TokenError::Invalid)
         );
         assert_eq!(TokenCodec::new(SECRET, Duration::from_secs(1)).unwrap().verify(&token), Ok(claims));
@@ -211,7 +211,7 @@ mod tests {
 
     #[test]
     fn rejects_invalid_tokens() {
-        let tokens = TokenCodec::new(SECRET, Duration::from_secs(60)).unwrap();
+        let tokens = TokenCodec::new(SECRET, Duration::from_mins(1)).unwrap();
         let (token, _) = tokens.issue("anna", "c", 0).unwrap();
         let head = r#"{"alg":"HS256","typ":"JWT"}"#;
         let good = r#"{"sub":"a","iat":1,"exp":99999999999,"cred":"c","jti":"i"}"#;
@@ -241,7 +241,7 @@ mod tests {
 
     #[test]
     fn expires_at_start_of_exp_second() {
-        let tokens = TokenCodec::new(SECRET, Duration::from_secs(60)).unwrap();
+        let tokens = TokenCodec::new(SECRET, Duration::from_mins(1)).unwrap();
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap().as_secs();
         let expiring_at = |at: u64| {
             let claims = format!(r#"{{"sub":"a","iat":1,"exp":{at},"cred":"c","jti":"i"}}"#);

@@ -16,7 +16,7 @@ use crate::role_monitor::RoleMonitor;
 use rsc_testkit::{RedisSentinel, monotonic_us};
 
 /// Recovery deadline after any fault. Allows for several leases, a failover and a slow machine.
-const RECOVERS_WITHIN: Duration = Duration::from_secs(60);
+const RECOVERS_WITHIN: Duration = Duration::from_mins(1);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Fault {

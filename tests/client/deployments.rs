@@ -1,5 +1,7 @@
 //! Clients with the coordinator of one deployment and the Redis of another (protocol: "Deployments").
 
+use std::assert_matches;
+
 use rsc_client::consumer::{Consumer, MemberRejected};
 use rsc_client::producer::{Producer, PublishError};
 use rsc_client::{OtherDeployment, RequestError, StartError};
@@ -42,7 +44,7 @@ async fn expect_clients_to_stop(daemon: &Daemon, production: &RedisServer) -> Ot
         Err(StartError::Rejected(error)) => error,
         started => started.unwrap().fatal_error().await,
     };
-    assert!(matches!(error, RequestError::OtherDeployment(_)), "{error}");
+    assert_matches!(error, RequestError::OtherDeployment(_), "{error}");
     cause
 }
 
@@ -54,7 +56,7 @@ async fn clients_of_another_database_stop_even_without_deployment_ids() {
 
     let cause = expect_clients_to_stop(&staging, &redis).await;
 
-    assert!(matches!(cause, OtherDeployment::Database { client: 0, coordinator: 1 }), "{cause}");
+    assert_matches!(cause, OtherDeployment::Database { client: 0, coordinator: 1 }, "{cause}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -65,7 +67,7 @@ async fn clients_of_another_server_stop() {
 
     let cause = expect_clients_to_stop(&staging, &redis).await;
 
-    assert!(matches!(&cause, OtherDeployment::Claim { redis, .. } if redis == "production"), "{cause}");
+    assert_matches!(&cause, OtherDeployment::Claim { redis, .. } if redis == "production", "{cause}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

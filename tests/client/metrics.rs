@@ -1,5 +1,6 @@
 //! The client library emits the metrics that it documents, and no others.
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -132,5 +133,5 @@ async fn without_the_exporter_metrics_go_to_the_recorder_of_the_application() {
 
     let published = r#"rsc_client_producer_published_total{stream="orders",group=""} 1"#;
     assert!(application.render().contains(published), "{}", application.render());
-    assert!(matches!(Exporter::install(), Err(InstallError::ClientStarted)));
+    assert_matches!(Exporter::install(), Err(InstallError::ClientStarted));
 }

@@ -288,7 +288,7 @@ impl ThreadBlocker {
     pub(crate) fn block(&self) {
         self.blocked.fetch_add(1, Ordering::Relaxed);
         // The limit turns a hang into a test failure.
-        let deadline = Instant::now() + Duration::from_secs(120);
+        let deadline = Instant::now() + Duration::from_mins(2);
         while !self.released.load(Ordering::Relaxed) && Instant::now() < deadline {
             std::thread::sleep(ms(10));
         }

@@ -1,5 +1,6 @@
 //! The test helpers of the Rust client.
 
+use std::assert_matches;
 use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
@@ -61,7 +62,7 @@ async fn error_or_panic_for_a_repeat_fails_the_run() {
 
     let fails = move |batch: Vec<Message>| ready(if is_new(&batch) { Ok(()) } else { Err("duplicate key") });
     let error = orders.consumption().repeat().run_batched(10, fails).await.unwrap_err();
-    assert!(matches!(&error, TestError::Repeat(cause) if cause.to_string() == "duplicate key"), "{error}");
+    assert_matches!(&error, TestError::Repeat(cause) if cause.to_string() == "duplicate key", "{error}");
 
     orders.publish("a", "B").await.unwrap();
     let panics = move |batch: Vec<Message>| {
@@ -69,7 +70,7 @@ async fn error_or_panic_for_a_repeat_fails_the_run() {
         ready(Ok::<(), BoxError>(()))
     };
     let error = orders.consumption().repeat().run_batched_per_key(10, panics).await.unwrap_err();
-    assert!(matches!(&error, TestError::Repeat(cause) if cause.to_string().contains("duplicate key")));
+    assert_matches!(&error, TestError::Repeat(cause) if cause.to_string().contains("duplicate key"));
 }
 
 #[tokio::test]
@@ -77,7 +78,7 @@ async fn servers_end_with_their_deployment() {
     let deployment = deployment().start().await.unwrap();
     deployment.create_stream("orders", "billing").await.unwrap();
     let error = deployment.create_stream("orders", "billing").await.unwrap_err();
-    assert!(matches!(error, TestError::Creation { .. }), "{error}");
+    assert_matches!(error, TestError::Creation { .. }, "{error}");
 
     let redis = deployment.redis_url().trim_start_matches("redis://").to_owned();
     assert!(TcpStream::connect(&redis).await.is_ok());

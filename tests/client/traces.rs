@@ -1,5 +1,6 @@
 //! Handler spans link to the span that published their message.
 
+use std::assert_matches;
 use std::sync::{Arc, Mutex};
 
 use opentelemetry::trace::{SpanContext, TraceContextExt, TracerProvider};
@@ -45,7 +46,7 @@ async fn handler_span_links_to_publishing_span() {
     let invalid = Message::new("a").field("number", "1").trace_context("nonsense", None);
     producer.publish_batch(vec![invalid]).await.remove(0).unwrap();
     let forged = producer.publish_fields("a", [("rsc-key", "b")]).await;
-    assert!(matches!(forged, Err(PublishError::ReservedField { .. })), "{forged:?}");
+    assert_matches!(forged, Err(PublishError::ReservedField { .. }));
 
     let _consumer =
         consumer_builder(&daemon, &redis, &log, "a").start(recording_handler(&log)).await.unwrap();

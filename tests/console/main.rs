@@ -20,7 +20,7 @@ use rsc_testkit::{Daemon, Proxy, RedisServer};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 
-const CASE_TIMEOUT: Duration = Duration::from_secs(240);
+const CASE_TIMEOUT: Duration = Duration::from_mins(4);
 
 /// The scripted members send no credentials.
 const USERS: &str = "[security]\nauthenticate-member-api = false\nusers = [\n\

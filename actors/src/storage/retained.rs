@@ -20,7 +20,7 @@ use super::Storage;
 
 const MAX_CONCURRENT_READS: usize = 32;
 /// Bounds the memory for groups that are deleted, or no longer read, while they have records.
-const FORGET_AFTER: Duration = Duration::from_secs(3_600);
+const FORGET_AFTER: Duration = Duration::from_hours(1);
 
 /// The records of the shards that have any.
 pub type RetainedShards = BTreeMap<u32, Arc<RetainedKeys>>;

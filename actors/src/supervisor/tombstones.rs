@@ -7,7 +7,7 @@ use rsc_store::GroupStore;
 
 use crate::runtime::Job;
 
-const INTERVAL: Duration = Duration::from_secs(600);
+const INTERVAL: Duration = Duration::from_mins(10);
 
 pub(super) struct TombstoneRemoval {
     pub(super) store: Arc<dyn GroupStore>,

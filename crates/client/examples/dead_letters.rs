@@ -41,7 +41,7 @@ async fn main() -> Result<(), BoxError> {
         .stream(stream)
         .group(group)
         // retry_for gives up order: after an hour, a key continues without its failing message.
-        .retry_for(Duration::from_secs(60 * 60))
+        .retry_for(Duration::from_hours(1))
         .start(charge)
         .await?;
     consumer.run_until_signal().await?;

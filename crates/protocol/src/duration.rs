@@ -137,8 +137,8 @@ mod tests {
         let expected = r#""1h 5M" is ambiguous: write 1h 5m for minutes, or 1h 5months for months"#;
         assert_eq!(parse("1h 5M").unwrap_err().to_string(), expected);
         assert_eq!(optional(json!("1h 5M")).unwrap_err().to_string(), expected);
-        assert_eq!(optional(json!("1h 5m")).unwrap(), Some(Duration::from_secs(3_900)));
-        assert_eq!(parse("5months"), Ok(Duration::from_secs(5 * 2_630_016)));
+        assert_eq!(optional(json!("1h 5m")).unwrap(), Some(Duration::from_mins(65)));
+        assert_eq!(parse("5months"), Ok(Duration::from_mins(219_168)));
         assert_eq!(optional(Value::Null).unwrap(), None);
     }
 }

@@ -185,6 +185,8 @@ impl fmt::Display for GroupKey {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -211,10 +213,7 @@ mod tests {
     #[test]
     fn a_new_name_has_no_space_at_either_end() {
         for name in ["g ", " g", "g\u{a0}", "\u{feff}g"] {
-            assert!(
-                matches!(check_unpadded("consumerGroup", name), Err(NameError::Padded { .. })),
-                "{name:?}"
-            );
+            assert_matches!(check_unpadded("consumerGroup", name), Err(NameError::Padded { .. }), "{name:?}");
         }
         assert_eq!(check_unpadded("consumerGroup", "a b"), Ok(()));
     }

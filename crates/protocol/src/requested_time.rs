@@ -161,6 +161,8 @@ fn error_for(text: &str, otherwise: fn(String) -> TimeError) -> TimeError {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -181,7 +183,7 @@ mod tests {
             assert_eq!(text.parse::<RequestedDeadline>(), Err(TimeError::NoZone(text.to_owned())));
         }
         for text in ["5M", "1h 5M"] {
-            assert!(matches!(text.parse::<RequestedPosition>(), Err(TimeError::MinutesOrMonths(_))));
+            assert_matches!(text.parse::<RequestedPosition>(), Err(TimeError::MinutesOrMonths(_)));
         }
         for text in ["0", "5", "2027-01", "1799148540", "20270105", ""] {
             assert_eq!(text.parse::<RequestedPosition>(), Err(TimeError::NotAPosition(text.to_owned())));

@@ -1,6 +1,7 @@
 //! Errors for URLs that point to something other than a usable Redis server.
 #![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
+use std::assert_matches;
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
@@ -113,7 +114,7 @@ async fn full_or_silent_server_is_not_reported_as_other_service() {
     assert!(error.contains("max number of clients") && !error.contains("Redis protocol"), "{error}");
     let silent = listen(drop);
     let error = connect_error("redis", silent).await;
-    assert!(matches!(error, RedisClientError::Unavailable(_)), "{error:?}");
+    assert_matches!(error, RedisClientError::Unavailable(_));
     assert!(error.to_string().contains("rediss://"), "{error}");
 }
 
@@ -210,7 +211,7 @@ async fn suggests_tls_only_for_a_port_that_has_never_answered() {
             Deployment::new(&ConnectionSettings { connect_timeout: Duration::from_millis(600), ..settings });
         let soon = Instant::now() + Duration::from_millis(500);
         let error = deployment.unwrap().client.connect(soon).await.unwrap_err();
-        assert!(matches!(error, RedisClientError::Unavailable(_)), "{error:?}");
+        assert_matches!(error, RedisClientError::Unavailable(_));
         assert_eq!(error.to_string().contains("rediss://"), suggests_tls, "{error}");
     }
 }

@@ -1,5 +1,6 @@
 //! Slot map refreshes during a cluster outage.
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -37,7 +38,7 @@ async fn concurrent_requests_share_one_refresh() {
     };
     let before = accepted.load(Ordering::SeqCst);
     for reply in join_all((0..20).map(&request)).await {
-        assert!(matches!(reply, Err(CommandError::NotSent(RedisClientError::Unavailable(_)))), "{reply:?}");
+        assert_matches!(reply, Err(CommandError::NotSent(RedisClientError::Unavailable(_))));
     }
     // Each refresh opens a new connection, because the previous attempt has timed out.
     let refreshes = accepted.load(Ordering::SeqCst) - before;

@@ -117,9 +117,9 @@ struct TimeLimit {
 
 impl TimeLimit {
     const FACTOR: u32 = 4;
-    const MAX: Duration = Duration::from_secs(600);
+    const MAX: Duration = Duration::from_mins(10);
     /// A vanished host is noticed later while the limit is raised.
-    const RAISED_FOR: Duration = Duration::from_secs(60);
+    const RAISED_FOR: Duration = Duration::from_mins(1);
 
     fn get(&self) -> Duration {
         self.raised.filter(|&(_, until)| Instant::now() < until).map_or(TIMEOUT, |(limit, _)| limit)

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 /// A password file may be updated a moment after the role, which is no reason to be unready.
 const TOLERATED_REFUSAL: Duration = Duration::from_secs(10);
 /// A connection that is rarely needed may never try again, so its refusal must not count for ever.
-const FORGOTTEN_AFTER: Duration = Duration::from_secs(60);
+const FORGOTTEN_AFTER: Duration = Duration::from_mins(1);
 
 /// The outcome of the latest logins. Clones share it, because all connections have the same credentials.
 #[derive(Clone, Default)]

@@ -19,7 +19,7 @@ use crate::http::Connection;
 pub(crate) const INTERVAL: Duration = Duration::from_secs(3);
 /// The library starts at the time in milliseconds, so its request IDs keep their length.
 const FIRST_SEQUENCE: u64 = 1_800_000_000_000;
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(180);
+const SETTLE_TIMEOUT: Duration = Duration::from_mins(3);
 
 /// The outcomes of a fleet's heartbeats.
 #[derive(Clone, Copy, Debug, Default)]

@@ -16,7 +16,7 @@ use serde::de::DeserializeOwned;
 use socket2::SockRef;
 use tokio::net::{TcpSocket, TcpStream};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 pub(crate) struct Connection {
     sender: SendRequest<Full<Bytes>>,

@@ -28,7 +28,7 @@ const ERROR: &str = "payment service: HTTP 503";
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(20);
 const ROW_INTERVAL: Duration = Duration::from_secs(2);
 /// Long enough for the user to find the key and retry it first.
-const RETRY_DELAY: Duration = Duration::from_secs(120);
+const RETRY_DELAY: Duration = Duration::from_mins(2);
 /// How long the failing customer's orders succeed after a retry.
 const HEALTHY_TIME: Duration = Duration::from_secs(15);
 

@@ -276,6 +276,8 @@ fn header(line: &str) -> Result<Header, FileError> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use rsc_protocol::Epoch;
 
     use super::*;
@@ -333,34 +335,30 @@ mod tests {
         let twice =
             [lines[0], lines[1], lines[1], lines[2], "{\"type\":\"end\",\"groups\":2,\"tombstones\":1}"]
                 .join("\n");
-        assert!(
-            matches!(
-                BackupFile::read(twice.as_bytes()),
-                Err(FileError::Duplicate { first: 2, second: 3, .. })
-            ),
+        assert_matches!(
+            BackupFile::read(twice.as_bytes()),
+            Err(FileError::Duplicate { first: 2, second: 3, .. }),
             "{:?}",
             BackupFile::read(twice.as_bytes())
         );
         let without_a_line = text.lines().filter(|line| !line.contains("\"group\"")).collect::<Vec<_>>();
-        assert!(matches!(
+        assert_matches!(
             BackupFile::read(without_a_line.join("\n").as_bytes()),
             Err(FileError::Incomplete(_))
-        ));
+        );
         let later = text.replacen("\"version\":1", "\"version\":2", 1);
-        assert!(matches!(BackupFile::read(later.as_bytes()), Err(FileError::Version(2))));
+        assert_matches!(BackupFile::read(later.as_bytes()), Err(FileError::Version(2)));
         let other = text.replacen(FORMAT, "something", 1);
-        assert!(matches!(BackupFile::read(other.as_bytes()), Err(FileError::NotABackup(_))));
+        assert_matches!(BackupFile::read(other.as_bytes()), Err(FileError::NotABackup(_)));
         for first in ["\"type\":\"group\"", "\"kind\":\"header\""] {
             let other = text.replacen("\"type\":\"header\"", first, 1);
-            assert!(
-                matches!(
-                    BackupFile::read(other.as_bytes()),
-                    Err(FileError::NotABackup(_) | FileError::Header(_))
-                ),
+            assert_matches!(
+                BackupFile::read(other.as_bytes()),
+                Err(FileError::NotABackup(_) | FileError::Header(_)),
                 "{first}"
             );
         }
         let broken = text.replacen("orders", "or\u{1}ders", 1);
-        assert!(matches!(BackupFile::read(broken.as_bytes()), Err(FileError::Line { line: 2, .. })));
+        assert_matches!(BackupFile::read(broken.as_bytes()), Err(FileError::Line { line: 2, .. }));
     }
 }

@@ -20,9 +20,9 @@ pub(super) struct ScanOptions {
 impl ScanOptions {
     /// At most about 100,000 keys per second.
     pub(super) const DEFAULT: ScanOptions =
-        ScanOptions { count: 1_000, pause: Duration::from_millis(10), time_limit: Duration::from_secs(600) };
+        ScanOptions { count: 1_000, pause: Duration::from_millis(10), time_limit: Duration::from_mins(10) };
     pub(super) const INTERACTIVE: ScanOptions =
-        ScanOptions { time_limit: Duration::from_secs(60), ..ScanOptions::DEFAULT };
+        ScanOptions { time_limit: Duration::from_mins(1), ..ScanOptions::DEFAULT };
 }
 
 #[derive(Debug, thiserror::Error)]

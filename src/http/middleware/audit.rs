@@ -32,7 +32,7 @@ const MAX_TEXT_CHARS: usize = 1_024;
 const MAX_PATH_CHARS: usize = 5_000;
 
 /// The window of the rate limits, so that a flood of refusals adds one entry per window.
-const DROPPED_REFUSALS_INTERVAL: Duration = Duration::from_secs(60);
+const DROPPED_REFUSALS_INTERVAL: Duration = Duration::from_mins(1);
 
 const SELECTING_ACTIONS: &[&str] = &["skip", "retry", "redrive_dead_letters", "purge_dead_letters"];
 

@@ -21,7 +21,7 @@ pub(super) const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
 /// Spans many heartbeat intervals, so that members keep their connections.
 pub(super) const KEEP_ALIVE: Duration = Duration::from_secs(75);
 /// How long a client may take to read what is waiting to be sent to it.
-pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// The initial buffers and the task of a connection.
 const BASE_BYTES: usize = 32 << 10;

@@ -12,7 +12,7 @@ use crate::support::{
     EventLog, add_keyed, consumer_builder, failing_handler, gated_handler, setup, wait_until_acked,
 };
 
-const HOUR: Duration = Duration::from_secs(3_600);
+const HOUR: Duration = Duration::from_hours(1);
 const MAILBOX: &str = "orders:{orders:0}:g:mailbox";
 
 async fn erase(daemon: &Daemon, selection: &str) -> CommandOutput {

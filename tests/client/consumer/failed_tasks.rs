@@ -1,5 +1,6 @@
 //! A consumer that has lost a background task does not look as if it had been stopped.
 
+use std::assert_matches;
 use std::fmt;
 
 use rsc_client::consumer::{BoxError, Consumer, MemberRejected};
@@ -23,7 +24,7 @@ impl std::error::Error for Unprintable {}
 async fn assert_fails(consumer: &Consumer) {
     wait_until("the consumer has terminated", async || consumer.member_health().is_terminated).await;
     let ended = consumer.terminated().await;
-    assert!(matches!(ended, Err(MemberRejected::TaskFailed { task: "worker", .. })), "{ended:?}");
+    assert_matches!(ended, Err(MemberRejected::TaskFailed { task: "worker", .. }));
     assert!(consumer.stop().await.unconfirmed);
 }
 

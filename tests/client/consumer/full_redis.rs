@@ -8,7 +8,7 @@ use rsc_testkit::{Cli, Daemon, RedisServer, Stream, wait_until};
 
 use crate::support::{add_keyed, consumer_builder, failing_handler, recording_handler, setup, setup_with};
 
-const HOUR: Duration = Duration::from_secs(3_600);
+const HOUR: Duration = Duration::from_hours(1);
 const BACKLOG: u64 = 4_000;
 
 fn used_memory(redis: &RedisServer) -> u64 {

@@ -18,7 +18,7 @@ use crate::support::{
 };
 
 const FENCE: &str = "orders:fence:{orders:0}";
-const HOUR: Duration = Duration::from_secs(3_600);
+const HOUR: Duration = Duration::from_hours(1);
 
 struct Fixture {
     redis: RedisServer,

@@ -17,7 +17,7 @@ use crate::support::{
     wait_until_acked,
 };
 
-const HOUR: Duration = Duration::from_secs(3_600);
+const HOUR: Duration = Duration::from_hours(1);
 /// Messages with a lower number fail until the endpoint is fixed.
 const HEALTHY: u64 = 1_000_000;
 

@@ -1,5 +1,6 @@
 //! A consumer reads only while it has a lease, and keeps the lease through short failures.
 
+use std::assert_matches;
 use std::io;
 use std::time::Duration;
 
@@ -38,9 +39,7 @@ async fn partitioned_consumer_stops_before_new_owner_starts() {
         .iter()
         .position(|event| matches!(event, ConsumerEvent::Assigned { member, .. } if member == "b"));
     assert!(lost.unwrap() < taken.unwrap(), "{:?}", log.all());
-    assert!(
-        matches!(log.all().last(), Some(ConsumerEvent::Delivered { member, number: 2, .. }) if member == "b")
-    );
+    assert_matches!(log.all().last(), Some(ConsumerEvent::Delivered { member, number: 2, .. }) if member == "b");
     // The consumer rejoins when the partition heals.
     network.set_partitioned(false);
     b.stop().await;
@@ -114,7 +113,7 @@ async fn handler_outliving_lease_is_not_acked_and_delays_rejoin() {
         log.numbers() == [1, 1] && pending_entries(&redis, 0).await.is_empty()
     })
     .await;
-    assert!(matches!(log.all().last(), Some(ConsumerEvent::Delivered { deliveries: 2, .. })));
+    assert_matches!(log.all().last(), Some(ConsumerEvent::Delivered { deliveries: 2, .. }));
     consumer.stop().await;
     daemon.kill();
 }

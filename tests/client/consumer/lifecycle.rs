@@ -1,5 +1,6 @@
 //! Consumer startup, callbacks, draining and health.
 
+use std::assert_matches;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -213,7 +214,7 @@ async fn dropped_consumer_loses_shards_and_stops_reading() {
     add_message(&redis, 0, 1).await;
     let b = consumer_builder(&daemon, &redis, &log, "b").start(recording_handler(&log)).await.unwrap();
     log.wait_for_messages(1).await;
-    assert!(matches!(log.all().last(), Some(ConsumerEvent::Delivered { member, .. }) if member == "b"));
+    assert_matches!(log.all().last(), Some(ConsumerEvent::Delivered { member, .. }) if member == "b");
     b.stop().await;
 }
 

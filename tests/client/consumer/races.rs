@@ -13,7 +13,7 @@ use crate::support::{
 };
 
 /// Longer than any test.
-const NEVER: Duration = Duration::from_secs(600);
+const NEVER: Duration = Duration::from_mins(10);
 
 async fn setup_with_proxy() -> (RedisServer, Daemon, Stream, EventLog, Proxy) {
     let (redis, daemon, stream, log) = setup(1).await;

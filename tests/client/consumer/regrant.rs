@@ -50,7 +50,7 @@ async fn resumes_with_new_token_and_prefetched_messages() {
     let tokens: Arc<Mutex<Vec<FencingToken>>> = Arc::default();
     let (seen, gated, seen_tokens) = (log.clone(), Arc::clone(&gate), Arc::clone(&tokens));
     let consumer = consumer_builder(&daemon, &redis, &log, "a")
-        .max_retry_delay(Duration::from_secs(600))
+        .max_retry_delay(Duration::from_mins(10))
         .start(move |message: Message| {
             let (seen, gated) = (seen.clone(), Arc::clone(&gated));
             seen_tokens.lock().unwrap().push(message.fencing_token().unwrap());

@@ -43,7 +43,7 @@ async fn consumers_of_a_process_share_three_connections_until_the_last_is_droppe
 async fn message_wakes_idle_shard() {
     let (redis, daemon, _stream, log) =
         crate::support::setup_with(1, |daemon| daemon.lease(600_000, 600_000)).await;
-    let never = Duration::from_secs(600);
+    let never = Duration::from_mins(10);
     let builder = consumer_builder(&daemon, &redis, &log, "a").max_retry_delay(never);
     let consumer = builder.start(recording_handler(&log)).await.unwrap();
     for (number, idle) in [(0, 2_600), (1, 300)] {

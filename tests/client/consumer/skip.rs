@@ -17,7 +17,7 @@ use crate::support::{
     recording_handler, setup, wait_until_acked,
 };
 
-const HOUR: Duration = Duration::from_secs(3_600);
+const HOUR: Duration = Duration::from_hours(1);
 const MAILBOX: &str = "orders:{orders:0}:g:mailbox";
 
 async fn pending(daemon: &Daemon) -> PendingResponse {

@@ -28,7 +28,7 @@ pub(super) fn start_redis() -> RedisServer {
 /// Returns a builder whose coordinator dies after one routing response. The layout is not yet
 /// `fenced`.
 pub(super) async fn builder(redis: &RedisServer, layout: ShardLayout) -> ProducerBuilder {
-    builder_with_ttl(redis, layout, Duration::from_secs(3_600)).await
+    builder_with_ttl(redis, layout, Duration::from_hours(1)).await
 }
 
 pub(super) async fn builder_with_ttl(
@@ -44,7 +44,7 @@ pub(super) async fn builder_with_replicas(
     layout: ShardLayout,
     wait_replicas: u32,
 ) -> ProducerBuilder {
-    serve_routing(redis, layout, Duration::from_secs(3_600), wait_replicas).await
+    serve_routing(redis, layout, Duration::from_hours(1), wait_replicas).await
 }
 
 async fn serve_routing(

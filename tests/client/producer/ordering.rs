@@ -1,5 +1,6 @@
 //! Batching and the publish script on real Redis (protocol: "Key order across resizes").
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -99,7 +100,7 @@ async fn close_waits_for_a_resend_and_skips_cancelled_messages() {
     redis.resume();
     // Closing waits for the queued message.
     let (resent, last, ()) = tokio::join!(resent, last, producer.close());
-    assert!(matches!(resent[..], [Ok(_)]), "{resent:?}");
+    assert_matches!(resent[..], [Ok(_)]);
     last.unwrap();
     assert_eq!(numbers(&redis), [0, 1, 3]);
 }
@@ -111,7 +112,7 @@ async fn script_takes_the_widest_message_that_the_producer_accepts() {
     let producer = start(&redis, SINGLE).await;
     producer.publish_batch(widen(3_900)).await.remove(0).unwrap();
     let error = producer.publish_batch(widen(3_901)).await.remove(0).unwrap_err();
-    assert!(matches!(error, PublishError::TooLarge { unit: "fields", .. }), "{error}");
+    assert_matches!(error, PublishError::TooLarge { unit: "fields", .. }, "{error}");
 }
 
 #[tokio::test]
@@ -122,12 +123,9 @@ async fn reports_which_messages_a_failed_script_wrote() {
     // Only two more IDs exist.
     redis.exec(&["XADD", "orders:0", &format!("{}-{}", u64::MAX, u64::MAX - 2), "number", "0"]);
     let outcomes = start(&redis, SINGLE).await.publish_batch((1..=4).map(message).collect()).await;
-    assert!(
-        matches!(
-            outcomes[..],
-            [Ok(_), Ok(_), Err(PublishError::Rejected { .. }), Err(PublishError::Rejected { .. })]
-        ),
-        "{outcomes:?}"
+    assert_matches!(
+        outcomes[..],
+        [Ok(_), Ok(_), Err(PublishError::Rejected { .. }), Err(PublishError::Rejected { .. })]
     );
     assert_eq!(numbers(&redis), [0, 1, 2]);
 }

@@ -1,5 +1,6 @@
 //! Publishes fail at once while a Redis server has been away for the publish timeout.
 
+use std::assert_matches;
 use std::time::{Duration, Instant};
 
 use rsc_client::producer::{CallStamp, Message, Producer, PublishError};
@@ -24,7 +25,7 @@ async fn assert_fails_at_once(producer: &Producer, key: &str) {
     let started = Instant::now();
     let error = publish(producer, key, REJECTED).await.unwrap_err();
     assert!(started.elapsed() < PUBLISH_TIMEOUT / 2, "{:?}: {error}", started.elapsed());
-    assert!(matches!(error, PublishError::Unavailable { .. }), "{error}");
+    assert_matches!(error, PublishError::Unavailable { .. }, "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

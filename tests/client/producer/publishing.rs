@@ -1,5 +1,6 @@
 //! Producer routing, resizing and coordinator failures (protocol: "Producer routing").
 
+use std::assert_matches;
 use std::time::{Duration, Instant};
 
 use rsc_client::StartError;
@@ -70,7 +71,7 @@ async fn fails_to_start_if_every_url_returns_401_without_error_code() {
     let redis = RedisServer::start();
     let url = async || format!("http://127.0.0.1:{}", start_web_server("401 Unauthorized", "").await);
     let error = builder(&url().await, &redis).coordinator(url().await).start().await.unwrap_err();
-    assert!(matches!(&error, StartError::Rejected(cause) if cause.is_fatal()), "{error}");
+    assert_matches!(&error, StartError::Rejected(cause) if cause.is_fatal(), "{error}");
 }
 
 #[tokio::test(flavor = "current_thread")]
@@ -95,7 +96,7 @@ async fn fails_immediately_with_zero_shards() {
     wait_until("the producer sees zero shards", async || producer.health().shard_count == Some(0)).await;
     let started = Instant::now();
     let error = publish(&producer, 1).await.unwrap_err();
-    assert!(matches!(&error, PublishError::NoShards { stream } if stream == "orders"), "{error}");
+    assert_matches!(&error, PublishError::NoShards { stream } if stream == "orders", "{error}");
     assert!(started.elapsed() < DEADLINE / 10);
     assert!(!producer.health().can_route() && !error.is_retryable() && !error.may_be_published());
     stream.settle_at(0).await;
@@ -137,10 +138,7 @@ async fn reports_missing_group_at_start_and_on_publish() {
         last.is_some()
     })
     .await;
-    assert!(
-        matches!(&last, Some(PublishError::RoutingRejected { cause, .. }) if cause.code() == Some(ErrorCode::GroupNotFound)),
-        "{last:?}"
-    );
+    assert_matches!(&last, Some(PublishError::RoutingRejected { cause, .. }) if cause.code() == Some(ErrorCode::GroupNotFound));
     daemon.api().create_group(stream.group(), 2).await;
     wait_until("the producer publishes again", async || publish(&producer, 1).await.is_ok()).await;
 }
@@ -174,10 +172,8 @@ async fn refreshes_stale_route_and_retries_once() {
     let here = (0..).find(|number| shard_of(format!("key-{number}").as_bytes(), 2) == Some(0)).unwrap();
     let started = Instant::now();
     let error = publish(&producer, here).await.unwrap_err();
-    assert!(
-        matches!(&error, PublishError::StaleRoute { stream_key, .. } if stream_key == "orders:0"),
-        "{error}"
-    );
+    assert_matches!(&error, PublishError::StaleRoute { stream_key, .. } if stream_key == "orders:0",
+        "{error}");
     assert!(started.elapsed() < DEADLINE / 10 && !error.may_be_published());
     assert_eq!(stream.shard_keys(&redis).await, [1].into());
     let both = [here, elsewhere].map(|number| Message::new(format!("key-{number}")).field("number", "1"));

@@ -1,5 +1,6 @@
 //! Receipts on real Redis (protocol: "Idempotent publishing").
 
+use std::assert_matches;
 use std::time::Duration;
 
 use rsc_client::producer::{Message, Producer, ProducerBuilder, PublishError, Published};
@@ -72,7 +73,7 @@ async fn stored_batch_is_confirmed_although_its_shard_has_become_full() {
     let mark = async || fixture.redis.exec(&["HSET", "orders:fence:{orders:0}", "fullAt", "1"]);
     let outcomes = fixture.publish_and_lose_reply(mark).await;
     assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
-    assert!(matches!(publish(&fixture.producer, "key", 4).await, Err(PublishError::OutOfMemory { .. })));
+    assert_matches!(publish(&fixture.producer, "key", 4).await, Err(PublishError::OutOfMemory { .. }));
     assert_eq!(numbers(&fixture.redis), [0, 1, 2, 3]);
 }
 
@@ -162,7 +163,7 @@ async fn partly_written_batch_keeps_its_outcomes() {
         fixture.redis.exec(&["XGROUP", "CREATE", "orders:0", "billing", "0", "MKSTREAM"]);
     };
     let outcomes = fixture.publish_and_lose_reply(recreate).await;
-    assert!(matches!(outcomes[..], [Ok(_), Ok(_), Err(PublishError::Rejected { .. })]), "{outcomes:?}");
+    assert_matches!(outcomes[..], [Ok(_), Ok(_), Err(PublishError::Rejected { .. })]);
     assert_eq!(numbers(&fixture.redis), [0; 0]);
 }
 

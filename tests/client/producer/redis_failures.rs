@@ -1,5 +1,6 @@
 //! Producer outcomes when Redis is down, hung, full or moving slots.
 
+use std::assert_matches;
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
@@ -92,7 +93,7 @@ async fn survives_redis_restart() {
     if error.may_be_published() {
         error = publish(&producer).await.unwrap_err();
     }
-    assert!(matches!(error, PublishError::Unavailable { .. }), "{error}");
+    assert_matches!(error, PublishError::Unavailable { .. }, "{error}");
     assert!(error.is_retryable() && !error.may_be_published());
     assert!(started.elapsed() < Duration::from_secs(10), "{:?}", started.elapsed());
     // A message that waits through the restart is published exactly once.
@@ -130,7 +131,7 @@ async fn redis_that_hangs_beyond_the_publish_timeout_yields_indeterminate_outcom
     let error = publish(&producer).await.unwrap_err();
     let elapsed = started.elapsed();
     assert!(elapsed < PUBLISH_TIMEOUT + COMMAND_TIMEOUT + Duration::from_secs(2), "{elapsed:?}");
-    assert!(matches!(error, PublishError::Indeterminate { .. }), "{error}");
+    assert_matches!(error, PublishError::Indeterminate { .. }, "{error}");
     assert!(error.may_be_published());
     // The connection is now closed, so this message is never sent.
     let error = publish(&producer).await.unwrap_err();
@@ -157,7 +158,7 @@ async fn does_not_send_after_route_expires() {
     wait_until("the route has expired", async || producer.health().valid_for.is_zero()).await;
     redis.set_upstream(Some(fixture.redis.port()));
     let error = waiting.await.unwrap().unwrap_err();
-    assert!(matches!(error, PublishError::RoutingExpired { .. }), "{error}");
+    assert_matches!(error, PublishError::RoutingExpired { .. }, "{error}");
     assert!(!error.may_be_published());
     assert_eq!(fixture.length().await, 0);
 }
@@ -168,11 +169,11 @@ async fn reports_deleted_shard_and_key_of_wrong_type() {
     let producer = fixture.builder().start().await.unwrap();
     publish(&producer).await.unwrap();
     fixture.redis.command::<u64>(&["DEL", "orders:0"]).await;
-    assert!(matches!(publish(&producer).await, Err(PublishError::StaleRoute { .. })));
+    assert_matches!(publish(&producer).await, Err(PublishError::StaleRoute { .. }));
     assert_eq!(fixture.redis.command::<u64>(&["EXISTS", "orders:0"]).await, 0);
     fixture.redis.command::<()>(&["SET", "orders:0", "x"]).await;
     let error = publish(&producer).await.unwrap_err();
-    assert!(matches!(&error, PublishError::Rejected { cause, .. } if cause.code == "WRONGTYPE"), "{error}");
+    assert_matches!(&error, PublishError::Rejected { cause, .. } if cause.code == "WRONGTYPE", "{error}");
     assert!(!error.is_retryable());
 }
 
@@ -210,10 +211,8 @@ async fn retries_while_redis_is_read_only() {
     publish(&producer).await.unwrap();
     fixture.redis.command::<()>(&["REPLICAOF", "127.0.0.1", &master.port().to_string()]).await;
     let error = publish(&producer).await.unwrap_err();
-    assert!(
-        matches!(&error, PublishError::Rejected { cause, .. } if ["READONLY", "LOADING"].contains(&cause.code.as_str())),
-        "{error}"
-    );
+    assert_matches!(&error, PublishError::Rejected { cause, .. } if ["READONLY", "LOADING"].contains(&cause.code.as_str()),
+        "{error}");
     assert!(error.is_retryable() && !error.may_be_published());
     let long_timeout = fixture.builder().publish_timeout(DEADLINE).start().await.unwrap();
     let waiting = tokio::spawn(async move { publish(&long_timeout).await });
@@ -243,8 +242,8 @@ async fn rejects_empty_and_oversized_messages() {
         Message::new("other").field("field", vec![b'x'; 95]),
     ];
     let outcomes = producer.publish_batch(messages.to_vec()).await;
-    assert!(matches!(outcomes[0], Err(PublishError::NoFields)));
-    assert!(matches!(outcomes[1], Err(PublishError::TooLarge { size: 101, max: 100, unit: "bytes" })));
+    assert_matches!(outcomes[0], Err(PublishError::NoFields));
+    assert_matches!(outcomes[1], Err(PublishError::TooLarge { size: 101, max: 100, unit: "bytes" }));
     assert!(outcomes[2].is_ok());
     assert_eq!(fixture.length().await, 1);
 }
@@ -266,7 +265,7 @@ async fn rejects_invalid_settings() {
         assert!(error.to_string().starts_with(&format!("{setting}: ")), "{error}");
     }
     let error = fixture.builder().stream("{a}").start().await.unwrap_err();
-    assert!(matches!(error, StartError::InvalidName(_)), "{error}");
+    assert_matches!(error, StartError::InvalidName(_), "{error}");
 }
 
 #[tokio::test]
@@ -284,7 +283,7 @@ async fn producers_share_a_connection_until_the_last_is_closed_or_dropped() {
     let clone = closed.clone();
     closed.close().await;
     publish(&dropped).await.unwrap();
-    assert!(matches!(publish(&clone).await, Err(PublishError::Closed)));
+    assert_matches!(publish(&clone).await, Err(PublishError::Closed));
     assert!(clone.health().is_closed && !clone.health().can_route());
     drop(dropped);
     wait_until("the connection is closed", async || connections().await == 0).await;

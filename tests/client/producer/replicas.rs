@@ -1,5 +1,7 @@
 //! Publishing with `redis.wait-replicas`, to a primary whose replica is frozen or promoted.
 
+use std::assert_matches;
+
 use futures_util::future::join_all;
 use rsc_client::producer::{Producer, ProducerBuilder, PublishError};
 use rsc_testkit::{Proxy, RedisServer, wait_until};
@@ -85,7 +87,7 @@ async fn lasting_shortfall_is_unknown_and_stops_later_batches() {
     let error = publish(&producer, "key", 1).await.unwrap_err();
     assert!(error.may_be_published() && error.to_string().contains("wait-replicas"), "{error}");
     let error = publish(&producer, "key", 2).await.unwrap_err();
-    assert!(matches!(error, PublishError::Unavailable { .. }), "{error}");
+    assert_matches!(error, PublishError::Unavailable { .. }, "{error}");
     assert_eq!(numbers(&primary), [0, 1]);
 
     replica.resume();

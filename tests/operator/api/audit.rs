@@ -1,5 +1,7 @@
 //! The audit log, with both sinks.
 
+use std::assert_matches;
+
 use reqwest::{Method, StatusCode};
 use rsc_protocol::audit::{AuditEntry, AuditOutcome, AuditResponse};
 use rsc_protocol::keys::Keys;
@@ -271,7 +273,7 @@ async fn audits_mutation_after_client_disconnects() {
     let response: AuditResponse = daemon.api().get("/coord/v1/monitoring/audit").await.parse();
     let entry = response.entries[0].entry.clone().unwrap();
     assert_eq!((entry.action.as_str(), entry.requested_by.as_deref()), ("create_stream", Some("anna")));
-    assert!(matches!(entry.outcome, AuditOutcome::Done | AuditOutcome::Failed), "{entry:?}");
+    assert_matches!(entry.outcome, AuditOutcome::Done | AuditOutcome::Failed);
 }
 
 #[tokio::test]

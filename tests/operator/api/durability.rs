@@ -1,5 +1,7 @@
 //! No stream is created on a Redis that would lose its messages.
 
+use std::assert_matches;
+
 use rsc_protocol::instance::{Health, HealthStatus};
 use rsc_protocol::{ErrorCode, GroupKey};
 use rsc_testkit::{
@@ -186,7 +188,7 @@ async fn master_of_the_sentinels_needs_the_file_despite_its_replicas() {
 
     assert!(message.contains(ONLY_REPLICAS), "{message}");
     let warnings = persistence_warnings(&daemon).await;
-    assert!(matches!(&warnings[..], [warning] if warning.contains(ONLY_REPLICAS)), "{warnings:?}");
+    assert_matches!(&warnings[..], [warning] if warning.contains(ONLY_REPLICAS));
     redis.server(redis.master()).exec(&["CONFIG", "SET", "appendonly", "yes"]);
     create(&daemon, "orders").await.success();
 }

@@ -102,7 +102,7 @@ async fn exchange(address: &str, bytes: &[u8], rng: &mut StdRng) -> Vec<u8> {
     let _ = stream.shutdown().await;
     let mut response = Vec::new();
     // A reset counts as closing.
-    let _ = timeout(Duration::from_secs(60), stream.read_to_end(&mut response))
+    let _ = timeout(Duration::from_mins(1), stream.read_to_end(&mut response))
         .await
         .expect("server should close the connection");
     response

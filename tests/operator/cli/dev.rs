@@ -12,7 +12,7 @@ use rsc_testkit::wait_until_blocking;
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use tempfile::TempDir;
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 /// A running `rsc dev`, killed when it is dropped.
 struct Dev {

@@ -36,6 +36,8 @@ async fn publish(producer: &Producer, number: u64) -> Result<Published, PublishE
 }
 
 mod priority {
+    use std::assert_matches;
+
     use super::*;
 
     #[tokio::test]
@@ -129,7 +131,7 @@ mod priority {
             assert!(started < expiry, "published {:?} after the expiry", started - expiry);
             number += 1;
         };
-        assert!(matches!(error, PublishError::RoutingExpired { .. }), "{error}");
+        assert_matches!(error, PublishError::RoutingExpired { .. }, "{error}");
         assert!(error.is_retryable() && !error.may_be_published());
         assert!(error.to_string().contains("request to coordinator"), "{error}");
         let there = count(&redis, 4);

@@ -1,6 +1,7 @@
 //! A coordinator loses the group mutex during a transaction. Its late commit must be rejected and
 //! retried.
 
+use std::assert_matches;
 use std::time::{Duration, Instant};
 
 use reqwest::StatusCode;
@@ -74,7 +75,7 @@ impl Fixture {
                 let http = api.try_heartbeat(&group, &request).await;
                 if http.status == StatusCode::OK {
                     let response: HeartbeatResponse = http.parse();
-                    assert!(matches!(response.status, Status::Ok | Status::Retry), "{response:?}");
+                    assert_matches!(response.status, Status::Ok | Status::Retry);
                     if response.status == Status::Ok {
                         member.apply(&response);
                         return member;

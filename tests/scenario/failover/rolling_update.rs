@@ -1,5 +1,6 @@
 //! Replacing a coordinator while it serves heartbeats (protocol: "Shutdown").
 
+use std::assert_matches;
 use std::time::Duration;
 
 use rsc_protocol::keys::Keys;
@@ -31,7 +32,7 @@ async fn heartbeat_through_update(
         responses[usize::from(terminating)] += 1;
         if http.status == 200 {
             let response: HeartbeatResponse = http.parse();
-            assert!(matches!(response.status, Status::Ok | Status::Retry), "{response:?}");
+            assert_matches!(response.status, Status::Ok | Status::Retry);
             member.apply(&response);
         } else {
             assert_eq!((http.status.as_u16(), &http.json()["errorCode"]), (503, &TERMINATING.into()));

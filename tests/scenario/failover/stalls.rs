@@ -1,6 +1,7 @@
 //! A paused coordinator or Redis server must not cause healthy members to expire (protocol:
 //! "Heartbeat processing").
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
@@ -164,7 +165,7 @@ async fn paused_redis_fails_fast_and_expires_no_members() {
             if http.status == StatusCode::OK {
                 let response = http.parse();
                 member.apply(&response);
-                assert!(matches!(response.status, Status::Ok | Status::Retry), "{response:?}");
+                assert_matches!(response.status, Status::Ok | Status::Retry);
             }
         }
         api.get("/readyz").await.status == StatusCode::OK && api.expiry_enabled(&group).await

@@ -273,7 +273,7 @@ async fn script_flushes_do_not_fail_heartbeats() {
 /// Sends at least 60 heartbeats, and continues until there have been 200 flushes.
 async fn heartbeats_until_flushed(api: Api, group: GroupKey, id: String, flushed: Arc<AtomicU32>) {
     let mut member = Member::new(&api, &group, &id);
-    let deadline = Instant::now() + Duration::from_secs(60);
+    let deadline = Instant::now() + Duration::from_mins(1);
     let mut sent = 0;
     while sent < 60 || flushed.load(Ordering::SeqCst) <= 200 {
         assert!(Instant::now() < deadline, "timed out waiting for 200 flushes");

@@ -204,7 +204,7 @@ fn short_plan() -> Plan {
         resizes: 10,
         load: load(16, 400),
         pause_ms: (0, 50),
-        timeout: Duration::from_secs(14 * 60),
+        timeout: Duration::from_mins(14),
         // The delay keeps a backlog without using up the CPU.
         arguments: &[
             "--concurrency",
@@ -343,7 +343,7 @@ async fn long_run() {
         messages,
         load: load(500, 100_000),
         pause_ms: (1_000, 8_000),
-        timeout: Duration::from_secs(3_600),
+        timeout: Duration::from_hours(1),
         arguments: &["--concurrency", "8", "--fail-every", "997", "--retry-delay", "20ms"],
         retention: Some(Duration::ZERO),
         report: Some("target/delivery-report.md"),

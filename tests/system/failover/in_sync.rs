@@ -1,6 +1,7 @@
 //! Which replicas a client waits for, and who vouches for a master that has lost one
 //! (protocol: "In-sync replicas").
 
+use std::assert_matches;
 use std::collections::HashMap;
 use std::time::Duration;
 
@@ -65,7 +66,7 @@ async fn new_client_waits_for_a_replica_that_was_just_promoted() {
 
     let unconfirmed = write(&deployment).await.unconfirmed;
 
-    assert!(matches!(unconfirmed, Some(ReplicationError::Shortfall { required: 2, .. })), "{unconfirmed:?}");
+    assert_matches!(unconfirmed, Some(ReplicationError::Shortfall { required: 2, .. }));
     wait_until("one replica is enough", async || is_confirmed(&deployment).await).await;
 }
 
@@ -83,7 +84,7 @@ async fn idle_client_notices_a_replica_that_joins_and_disappears() {
     third.kill();
 
     let unconfirmed = write(&deployment).await.unconfirmed;
-    assert!(matches!(unconfirmed, Some(ReplicationError::Shortfall { required: 3, .. })), "{unconfirmed:?}");
+    assert_matches!(unconfirmed, Some(ReplicationError::Shortfall { required: 3, .. }));
 }
 
 #[tokio::test]

@@ -18,7 +18,7 @@ use crate::production::{GROUP, Production, STREAM, guide};
 
 const FAILING_KEY: &str = "key-0";
 const MESSAGES_PER_BATCH: u32 = 100;
-const RESIZE_TIMEOUT: Duration = Duration::from_secs(120);
+const RESIZE_TIMEOUT: Duration = Duration::from_mins(2);
 
 struct Applications<'a> {
     production: &'a Production,

@@ -16,7 +16,7 @@ use crate::runtime::time::millis;
 ///
 /// Slowing members down empties the queue, so an empty queue does not show that the cause is gone. If it
 /// is not, a faster return would overshoot, because members learn their interval only when they next send.
-pub(super) const RECOVERY_TIME: Duration = Duration::from_secs(60);
+pub(super) const RECOVERY_TIME: Duration = Duration::from_mins(1);
 /// A longer wait shows that the threads have little time to spare, and halts the recovery for a second.
 ///
 /// A standing queue would show that too late: by then, members have been asked for several seconds of

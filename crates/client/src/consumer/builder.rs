@@ -48,7 +48,7 @@ pub const DEFAULT_CONCURRENCY: u32 = 16;
 const MAX_CONCURRENCY: u32 = 1_000;
 const MAX_READ_AHEAD: usize = 10_000;
 /// A `max_deliveries` that gives up sooner than this causes a warning.
-const SHORT_LIMIT: Duration = Duration::from_secs(60);
+const SHORT_LIMIT: Duration = Duration::from_mins(1);
 /// The delay between attempts to ask Redis for a required command.
 const DETECTION_RETRY_DELAY: Duration = Duration::from_millis(500);
 

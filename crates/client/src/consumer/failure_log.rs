@@ -13,7 +13,7 @@ use rsc_protocol::GroupKey;
 
 use super::context::Context;
 
-const WINDOW: Duration = Duration::from_secs(60);
+const WINDOW: Duration = Duration::from_mins(1);
 /// The lines per event and window that are logged whatever their error.
 const LINES_PER_WINDOW: usize = 20;
 /// The further lines per event and window for new errors, for each part of a [`Signature`].

@@ -15,7 +15,7 @@ use super::context::Context;
 use super::failure_log::key_text;
 
 /// The minimum time between two of a consumer's warnings.
-const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+const WARNING_INTERVAL: Duration = Duration::from_mins(1);
 /// Redis rounds idle times down to this.
 const IDLE_RESOLUTION: Duration = Duration::from_millis(1);
 

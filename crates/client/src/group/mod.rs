@@ -39,7 +39,7 @@ use crate::transport::coordinator::{CoordinatorClient, GroupRequest};
 /// The requester in audit entries and dead letters. An audit entry also names the user.
 const REQUESTER: &str = "application";
 /// How long a coordinator may work on a change, in addition to the timeout.
-const CHANGE_TIME: Duration = Duration::from_secs(60);
+const CHANGE_TIME: Duration = Duration::from_mins(1);
 /// The most dead letters that a coordinator returns at once.
 const MAX_PAGE_SIZE: usize = 1_000;
 

@@ -17,9 +17,9 @@ use super::command::RECEIPT_SCRIPT;
 use super::shared::Shared;
 
 /// A receipt that has not been written for this long is renewed before the next batch.
-const MAX_IDLE: Duration = Duration::from_secs(60);
+const MAX_IDLE: Duration = Duration::from_mins(1);
 /// Limits how much a long publish timeout adds to a receipt's lifetime.
-const MAX_RECOVERY: Duration = Duration::from_secs(3_600);
+const MAX_RECOVERY: Duration = Duration::from_hours(1);
 /// How long a shard publishes without a receipt after one was unavailable. Meanwhile, a batch whose
 /// reply is lost is not resent, and its outcome is unknown.
 const DISABLED_FOR: Duration = Duration::from_secs(10);

@@ -17,7 +17,7 @@ use crate::credentials::{Provider, is_well_formed};
 use crate::error::{RequestError, TokenError};
 
 /// How often a token of unknown lifetime is fetched again.
-const RELOAD_INTERVAL: Duration = Duration::from_secs(60);
+const RELOAD_INTERVAL: Duration = Duration::from_mins(1);
 const PROVIDER_TIMEOUT: Duration = Duration::from_secs(30);
 /// The minimum time between renewals, however many members ask for one.
 const MIN_INTERVAL: Duration = Duration::from_millis(250);

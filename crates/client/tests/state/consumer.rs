@@ -1,5 +1,6 @@
 //! The consumer state machine (protocol: "Client requirements"). Times are in seconds.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use rsc_client::state::{Action, ConsumerState, Event, Identity, Settings, ShardState, Termination};
@@ -392,7 +393,7 @@ fn rejoins_when_unknown_or_fenced() {
         let response = Response { status, epoch: HeartbeatEpoch::JOIN, version: 30, shards: &[] };
         let actions = consumer.handle(at(INTERVAL + 0.1), response.to(&request));
         assert_eq!(abandoned(&actions), [1, 2]);
-        assert!(matches!(actions.last(), Some(Action::Send(_))), "abandons shards before rejoining");
+        assert_matches!(actions.last(), Some(Action::Send(_)), "abandons shards before rejoining");
         let join = sent(&actions).expect("rejoins immediately");
         assert_eq!(
             (join.member_epoch, owned(&join), join.metadata_version),

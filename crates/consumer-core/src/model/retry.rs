@@ -23,7 +23,7 @@ use rsc_protocol::backoff::Backoff;
 /// row. Otherwise it would end one consumer after another, faster than they restart.
 const CRASHES_UNTIL_WAIT: u16 = 2;
 /// That wait doubles with each further crash, up to this.
-const MAX_CRASH_WAIT: Duration = Duration::from_secs(300);
+const MAX_CRASH_WAIT: Duration = Duration::from_mins(5);
 /// A message is a [prime suspect](Attempts::is_prime_suspect) after this many crashes in a row.
 const CRASHES_UNTIL_PRIME_SUSPECT: u16 = 3;
 /// A prime suspect is blamed after this many further crashes, so that one crash with another cause is not
@@ -304,7 +304,7 @@ mod tests {
         assert_eq!(failed.takes_turns_for(failed.retry_at), Duration::ZERO);
     }
 
-    const HOUR: Duration = Duration::from_secs(3_600);
+    const HOUR: Duration = Duration::from_hours(1);
 
     const MAX_CRASHES: usize = 500;
 

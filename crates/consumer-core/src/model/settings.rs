@@ -83,7 +83,7 @@ impl Default for Settings {
             max_buffered: 10_000,
             max_buffer_bytes: 64 << 20,
             max_overdue: 1_000,
-            handler_timeout: Duration::from_secs(300),
+            handler_timeout: Duration::from_mins(5),
             has_remote_handlers: false,
             retry_delay: Duration::from_millis(250),
             max_retry_delay: Duration::from_secs(30),

@@ -7,7 +7,7 @@ pub(crate) const HARMED_AFTER: Duration = Duration::from_secs(30);
 /// A key's pace is unknown until it has been measured for this long, because a batch finishes at once.
 const MIN_PACE_PERIOD: Duration = Duration::from_secs(5);
 /// A key's pace is an average over about this long.
-const PACE_PERIOD: Duration = Duration::from_secs(60);
+const PACE_PERIOD: Duration = Duration::from_mins(1);
 
 /// The reason why a key has been unable to go on for [`HARMED_AFTER`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -40,7 +40,7 @@ const STEPS_PER_PLAIN_READ: usize = 4;
 /// How often the reader looks for the reason why it may not read.
 const BLOCKED_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The minimum time between two warnings about the limit on parked messages.
-const LIMIT_WARNING_INTERVAL: Duration = Duration::from_secs(60);
+const LIMIT_WARNING_INTERVAL: Duration = Duration::from_mins(1);
 
 #[derive(Debug)]
 pub(super) struct Reader {

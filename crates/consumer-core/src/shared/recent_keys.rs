@@ -36,7 +36,7 @@ const MAX_KEYS: usize = 1_024;
 /// while it is among this many newest keys.
 const FEW_KEYS: usize = MAX_KEYS / 4;
 /// A dead letter stops counting after this time, because its key may never have another message.
-const DEAD_LETTER_COUNTS_FOR: Duration = Duration::from_secs(15 * 60);
+const DEAD_LETTER_COUNTS_FOR: Duration = Duration::from_mins(15);
 /// The reports of all shards share one count for this long.
 const COUNT_INTERVAL: Duration = Duration::from_secs(1);
 /// A finished message loses half of its weight in this time, so that a burst of dead letters does not page.

@@ -15,7 +15,7 @@ pub use self::shard::{Shard, key_text, number_of};
 use crate::*;
 
 pub const MILLISECOND: Duration = Duration::from_millis(1);
-pub const HOUR: Duration = Duration::from_secs(3_600);
+pub const HOUR: Duration = Duration::from_hours(1);
 const ROUND_TRIP: Duration = Duration::from_micros(500);
 /// The keys from this one on are those of [`healthy_traffic`].
 pub const FIRST_HEALTHY_KEY: usize = 1_000_000;

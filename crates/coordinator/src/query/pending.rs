@@ -26,7 +26,7 @@ const MIN_RUNNING_ROWS: usize = 10;
 /// A request reads no more keys after this many bytes of messages. The next one continues.
 const MAX_READ_BYTES: u64 = 8 << 20;
 const MAX_CACHED_KEYS: u64 = 10_000;
-const KEY_CACHE_TTL: Duration = Duration::from_secs(600);
+const KEY_CACHE_TTL: Duration = Duration::from_mins(10);
 
 /// The keys of recently listed messages, by stream, shard and ID.
 ///

@@ -20,7 +20,7 @@ use tokio::time::Instant;
 
 use crate::stream::groups::candidates_in;
 
-const MIGRATION_IDLE_TTL: Duration = Duration::from_secs(600);
+const MIGRATION_IDLE_TTL: Duration = Duration::from_mins(10);
 
 /// Tells producers which shards to publish to.
 pub struct Routing {

@@ -16,7 +16,7 @@ fn jobs_run_only_if_periodic() {
     with_paused_clock(async {
         let store = FaultyStore::new(memory_store());
         let _manual = start(settings("a"), &store);
-        sleep(Duration::from_secs(60)).await;
+        sleep(Duration::from_mins(1)).await;
         assert_eq!(store.all_calls(), 0);
 
         let coordinator = start_with_jobs(settings("b"), &store);

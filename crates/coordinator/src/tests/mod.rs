@@ -105,7 +105,7 @@ pub(crate) fn with_real_clock<T>(test: impl Future<Output = T>) -> T {
 ///
 /// The time limit also applies to a paused clock, so that no test passes because a long lease ran out.
 fn run<T>(system: actix::SystemRunner, test: impl Future<Output = T>) -> T {
-    let result = system.block_on(async { tokio::time::timeout(Duration::from_secs(120), test).await });
+    let result = system.block_on(async { tokio::time::timeout(Duration::from_mins(2), test).await });
     actix::System::current().stop();
     system.run().unwrap();
     result.expect("the test timed out")
@@ -149,7 +149,7 @@ pub(crate) fn memory_store() -> Arc<MemoryStore> {
 
 /// A memory store whose mutexes outlast any test.
 pub(crate) fn long_mutex_store() -> Arc<MemoryStore> {
-    Arc::new(MemoryStore::new(Keys::default(), Duration::from_secs(600)))
+    Arc::new(MemoryStore::new(Keys::default(), Duration::from_mins(10)))
 }
 
 pub(crate) fn start(settings: CoordinatorSettings, store: &Arc<impl GroupStore>) -> Coordinator {

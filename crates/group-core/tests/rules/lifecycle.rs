@@ -1,5 +1,7 @@
 //! Creating and deleting groups.
 
+use std::assert_matches;
+
 use crate::support::*;
 use rsc_group_core::lifecycle::{Creation, create, delete};
 use rsc_group_core::{Command, Settings, StoreVersion, Tombstone, WriteKind};
@@ -57,10 +59,7 @@ fn rejects_joins_until_provisioned() {
     assert_eq!(fixture.last_write(), None);
     let before = fixture.group();
     fixture.run(&[Command::Provisioned]);
-    assert!(
-        matches!(fixture.last_write().unwrap().kind, WriteKind::Full { .. }),
-        "provisioning is persisted"
-    );
+    assert_matches!(fixture.last_write().unwrap().kind, WriteKind::Full { .. }, "provisioning is persisted");
     assert_eq!(fixture.group().metadata_version, before.metadata_version, "not visible to clients");
     let join = fixture.request("p");
     assert_eq!(assigned(&fixture.send(join)), [0, 1, 2, 3]);

@@ -316,6 +316,8 @@ impl fmt::Debug for ConnectionSettings {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -361,7 +363,7 @@ mod tests {
             settings.password_file = Some(path);
             assert!(settings.check().unwrap_err().to_string().starts_with("redis.password-file: /"));
             settings.password = Some("secret".into());
-            assert!(matches!(settings.check(), Err(SettingsError::Excludes { .. })));
+            assert_matches!(settings.check(), Err(SettingsError::Excludes { .. }));
         }
     }
 
@@ -375,8 +377,9 @@ mod tests {
         };
         for url in ["", "localhost", "http://localhost", "redis://", "redis://host:notaport", "redis://h/x"] {
             let error = ConnectionSettings::new(url).resolve().unwrap_err();
-            assert!(
-                matches!(error, SettingsError::Invalid { problem: InvalidValue::Url(_), .. }),
+            assert_matches!(
+                error,
+                SettingsError::Invalid { problem: InvalidValue::Url(_), .. },
                 "{url}: {error}"
             );
         }

@@ -623,7 +623,7 @@ mod tests {
         let frozen = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = frozen.local_addr().unwrap();
         let mut settings = ConnectionSettings::new(format!("redis://{host}:{}", address.port()));
-        settings.connect_timeout = Duration::from_secs(60);
+        settings.connect_timeout = Duration::from_mins(1);
         let deployment = Deployment::new(&settings).unwrap();
         let connect_error = async || {
             let deadline = tokio::time::Instant::now() + Duration::from_millis(50);

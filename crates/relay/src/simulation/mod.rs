@@ -22,7 +22,7 @@ use crate::stream::{Mode, StreamRelay};
 
 const FAULTS_LAST: Duration = Duration::from_secs(90);
 /// The relays have this long to publish everything after the last fault.
-const RECOVERY: Duration = Duration::from_secs(300);
+const RECOVERY: Duration = Duration::from_mins(5);
 
 struct Process {
     link: Link,

@@ -325,6 +325,8 @@ impl Writer<'_> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use futures_util::FutureExt;
 
     use super::*;
@@ -367,7 +369,7 @@ mod tests {
     fn takes_half_a_frame_for_the_end_of_the_parent() {
         let whole = publish_with_name(b"n");
         for length in 0..whole.len() {
-            assert!(matches!(read(&whole[..length]), Ok(None)), "{length}");
+            assert_matches!(read(&whole[..length]), Ok(None), "{length}");
         }
     }
 

@@ -23,7 +23,7 @@ const MAX_ERROR_CHARACTERS: usize = 1_000;
 /// `Retry-After: 0` must not cause a busy loop.
 const MIN_DELAY: Duration = Duration::from_millis(100);
 /// A mistaken `Retry-After`, such as a timestamp, must not block its key for good.
-const MAX_DELAY: Duration = Duration::from_secs(60 * 60);
+const MAX_DELAY: Duration = Duration::from_hours(1);
 
 /// A 2xx response ended early, so its handler may have failed after it sent the status.
 #[derive(Debug, Error)]

@@ -28,7 +28,7 @@ const MAX_CONNECTIONS: usize = 768;
 /// How long a new connection may stay without an acceptable request while the server is full.
 const CONNECTION_GRACE: Duration = Duration::from_secs(1);
 /// Longer than common clients keep an idle connection, so that closing it does not hit a request.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
+const IDLE_TIMEOUT: Duration = Duration::from_mins(2);
 
 /// The running HTTP server and its producers.
 pub(super) struct Publisher {

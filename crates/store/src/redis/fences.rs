@@ -31,7 +31,7 @@ const MAX_IN_FLIGHT: usize = 32;
 const MIN_CACHED_BYTES: u64 = 64 << 10;
 /// A large message is read again at about this rate, to notice that it was deleted.
 const REREAD_BYTES_PER_MS: u64 = 256;
-const MAX_CACHE_TIME: Duration = Duration::from_secs(60);
+const MAX_CACHE_TIME: Duration = Duration::from_mins(1);
 
 /// The oldest unacknowledged messages that are too large to read with each measurement.
 ///

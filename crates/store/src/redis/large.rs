@@ -15,7 +15,7 @@ use crate::api::types::StoreError;
 
 const MAX_CACHED_SHARDS: usize = 10_000;
 /// The size of a very long shard does not show every removal, so cached IDs must expire.
-const CACHE_TTL: Duration = Duration::from_secs(3_600);
+const CACHE_TTL: Duration = Duration::from_hours(1);
 
 /// The large-message cache of `large.lua` for each shard key, and when it was created.
 #[derive(Debug, Default)]

@@ -218,6 +218,8 @@ pub(super) fn variant<T: DeserializeOwned>(value: Value) -> Result<T, StoreError
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     fn bulk(text: &str) -> Value {
@@ -246,9 +248,9 @@ mod tests {
             Value::Array(vec![bulk("applied"), bulk("0")]),
         ];
         for reply in replies {
-            assert!(matches!(parse_lock(reply.clone(), "m"), Err(StoreError::Unexpected(_))), "{reply:?}");
-            assert!(matches!(parse_read(reply.clone()), Err(StoreError::Unexpected(_))), "{reply:?}");
-            assert!(matches!(parse_write(reply.clone(), "m"), Err(StoreError::Unexpected(_))), "{reply:?}");
+            assert_matches!(parse_lock(reply.clone(), "m"), Err(StoreError::Unexpected(_)), "{reply:?}");
+            assert_matches!(parse_read(reply.clone()), Err(StoreError::Unexpected(_)), "{reply:?}");
+            assert_matches!(parse_write(reply.clone(), "m"), Err(StoreError::Unexpected(_)), "{reply:?}");
         }
     }
 

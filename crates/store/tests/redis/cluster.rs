@@ -1,5 +1,6 @@
 //! The store on Redis Cluster: key placement, slot migration and failover.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use crate::support::stores::settings;
@@ -66,7 +67,7 @@ async fn routes_groups_and_shards_to_every_master() {
             store.commit(&group, &holder, &version, &full_write("{\"storeRevision\":2}", 2)).await,
         );
         assert_eq!(version.revision, StoreRevision(2));
-        assert!(matches!(store.read(&group).await.unwrap(), ReadResult::Metadata { .. }));
+        assert_matches!(store.read(&group).await.unwrap(), ReadResult::Metadata { .. });
         assert_eq!(cluster.command_for::<u64>(&key(&group), &["HGET", &key(&group), "revision"]), 2);
     }
     assert_eq!(store.index().await.unwrap().len(), 3);
@@ -111,7 +112,7 @@ async fn follows_slot_migration() {
     let moving = cluster.start_slot_move(shard_slot, other_than(shard_slot));
     moving.move_key("orders:0");
     let check = store.check_drained("orders", &(0..1).collect(), &["billing".to_owned()]).await.unwrap();
-    assert!(matches!(check[&0], DrainStatus::Empty { key_exists: true, .. }), "{check:?}");
+    assert_matches!(check[&0], DrainStatus::Empty { key_exists: true, .. });
     assert!(store.existing_streams("orders", 0..1).await.unwrap().contains(0));
     moving.finish();
     assert!(store.existing_streams("orders", 0..1).await.unwrap().contains(0));
@@ -124,7 +125,7 @@ async fn follows_slot_migration() {
         tokio::time::sleep(Duration::from_millis(50)).await;
         moving.finish();
     });
-    assert!(matches!(lock_result, Ok(LockResult::Loaded { .. })), "{lock_result:?}");
+    assert_matches!(lock_result, Ok(LockResult::Loaded { .. }));
     store.unlock(&group, &lock_token).await.unwrap();
 
     // If the migration outlasts the timeout, the call fails with an explanation and writes nothing.
@@ -149,10 +150,7 @@ async fn follows_slot_migration() {
         short_timeout_store.lock_and_load(&group, &lock_token, None, None),
         stall_before_timeout
     );
-    assert!(
-        matches!(&rejected, Err(StoreError::Rejected(text)) if text.to_string().starts_with("TRYAGAIN") && text.to_string().contains("being moved")),
-        "{rejected:?}"
-    );
+    assert_matches!(&rejected, Err(StoreError::Rejected(text)) if text.to_string().starts_with("TRYAGAIN") && text.to_string().contains("being moved"));
     moving.finish();
     commit_until_applied(&store, &group, 2).await;
     assert_eq!(revision(&short_timeout_store, &group).await, Some(2));
@@ -207,14 +205,11 @@ async fn survives_master_failover_and_failback() {
     // The outcome depends on whether the commit is sent before the disconnect is detected.
     let failed =
         store.commit(&group, &token(), &rsc_group_core::StoreVersion::default(), &full_write("{}", 2)).await;
-    assert!(
-        matches!(failed, WriteOutcome::NotApplied(_) | WriteOutcome::Unknown(StoreError::Unavailable(_))),
-        "{failed:?}"
-    );
+    assert_matches!(failed, WriteOutcome::NotApplied(_) | WriteOutcome::Unknown(StoreError::Unavailable(_)));
     // Without a connection, the commit is certainly not sent.
     let failed =
         store.commit(&group, &token(), &rsc_group_core::StoreVersion::default(), &full_write("{}", 2)).await;
-    assert!(matches!(failed, WriteOutcome::NotApplied(_)), "{failed:?}");
+    assert_matches!(failed, WriteOutcome::NotApplied(_));
     cluster.wait_for_failover(slot, master);
     commit_until_applied(&store, &group, 2).await;
     assert_eq!(revision(&store, &group).await, Some(2));
@@ -247,7 +242,7 @@ async fn hung_master_yields_unknown_outcome_without_resend() {
     cluster.node(master).write_replicated(&["SET", "{orders:billing}", "x"], 1);
     cluster.pause(master);
     let outcome = store.commit(&group, &holder, &version, &full_write("{\"storeRevision\":2}", 2)).await;
-    assert!(matches!(outcome, WriteOutcome::Unknown(StoreError::Unavailable(_))), "{outcome:?}");
+    assert_matches!(outcome, WriteOutcome::Unknown(StoreError::Unavailable(_)));
     let successor = cluster.wait_for_failover(slot, master);
     // The promoted replica has everything except the commit sent to the hung master.
     eventually("the successor is found", || async { store.read_version(&group).await.is_ok() }).await;
@@ -311,7 +306,7 @@ async fn uncovered_slots_fail_without_affecting_others() {
     cluster.kill(cluster.replica_of(master));
     cluster.kill(master);
     let error = store.read(lost).await.unwrap_err();
-    assert!(matches!(error, StoreError::Unavailable(_) | StoreError::Rejected(_)), "{error:?}");
+    assert_matches!(error, StoreError::Unavailable(_) | StoreError::Rejected(_));
     for group in &groups[1..] {
         commit_until_applied(&store, group, 2).await;
     }

@@ -1,5 +1,6 @@
 //! Connection handling: lazy connects, reconnects, sharing and cancellation.
 
+use std::assert_matches;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::Poll;
@@ -49,7 +50,7 @@ async fn connects_once_redis_becomes_available() {
     let store = store(server.url());
     let error = store.ping().await.unwrap_err();
     let port = server.port().to_string();
-    assert!(matches!(&error, StoreError::Unavailable(text) if text.to_string().contains(&port)), "{error}");
+    assert_matches!(&error, StoreError::Unavailable(text) if text.to_string().contains(&port), "{error}");
     server.start_again();
     wait_for_reconnect(&store).await;
     create_group(&store, &group("orders")).await;
@@ -89,10 +90,7 @@ async fn retries_authentication() {
     let store = RedisStore::new(&settings).unwrap();
     for _ in 0..2 {
         let error = store.ping().await.unwrap_err();
-        assert!(
-            matches!(&error, StoreError::Misconfigured(text) if !text.to_string().contains("s3cret")),
-            "{error:?}"
-        );
+        assert_matches!(&error, StoreError::Misconfigured(text) if !text.to_string().contains("s3cret"));
     }
     server.exec(&["ACL", "SETUSER", "rsc", "on", ">s3cret", "~*", "&*", "+@all"]);
     wait_for_reconnect(&store).await;
@@ -117,10 +115,7 @@ async fn reports_missing_password_despite_long_scripts() {
 async fn reports_missing_password() {
     let server = RedisServer::start_with_password("s3cret");
     let error = store(server.url()).ping().await.unwrap_err();
-    assert!(
-        matches!(&error, StoreError::Misconfigured(text) if text.to_string().contains("NOAUTH")),
-        "{error:?}"
-    );
+    assert_matches!(&error, StoreError::Misconfigured(text) if text.to_string().contains("NOAUTH"));
     let with_password = format!("redis://:s3cret@127.0.0.1:{}/5", server.port());
     let store = store(with_password);
     store.index_add(&group("orders")).await.unwrap();
@@ -153,7 +148,7 @@ async fn replaces_unresponsive_connection() {
     // Only existing connections stop responding.
     proxy.mute_open_connections();
     let error = store.ping().await.unwrap_err();
-    assert!(matches!(error, StoreError::Unavailable(_)), "{error:?}");
+    assert_matches!(error, StoreError::Unavailable(_));
     store.ping().await.unwrap();
 }
 
@@ -213,7 +208,7 @@ async fn concurrent_callers_share_one_connect_attempt() {
         .collect();
     for caller in callers {
         let error = caller.await.unwrap();
-        assert!(matches!(error, StoreError::Unavailable(_)), "{error:?}");
+        assert_matches!(error, StoreError::Unavailable(_));
     }
     // Sequential attempts would take 20 s.
     assert!(started.elapsed() < Duration::from_secs(10), "{:?}", started.elapsed());
@@ -231,7 +226,7 @@ async fn connect_attempt_outlives_timed_out_caller() {
     settings.command_timeout = Duration::from_millis(100);
     let store = RedisStore::new(&settings).unwrap();
     let error = store.ping().await.unwrap_err();
-    assert!(matches!(error, StoreError::Unavailable(_)), "{error:?}");
+    assert_matches!(error, StoreError::Unavailable(_));
     // The second caller joins the attempt that is still in progress.
     store.ping().await.unwrap_err();
     assert_eq!(proxy.accepted_connections(), 1);
@@ -365,7 +360,7 @@ fn call_outlives_runtime_that_connected() {
     drop(first);
     server.resume();
     let found = second.block_on(call).unwrap();
-    assert!(matches!(found, ReadResult::Missing { .. }), "{found:?}");
+    assert_matches!(found, ReadResult::Missing { .. });
     // The store can be dropped inside a runtime.
     second.block_on(async move { drop(store) });
 }

@@ -28,7 +28,7 @@ macro_rules! contract_tests {
 
 /// Replaces zero with a mutex TTL that no test outlives.
 fn or_long(mutex_ttl: std::time::Duration) -> std::time::Duration {
-    if mutex_ttl.is_zero() { std::time::Duration::from_secs(600) } else { mutex_ttl }
+    if mutex_ttl.is_zero() { std::time::Duration::from_mins(10) } else { mutex_ttl }
 }
 
 contract_tests! {
@@ -97,7 +97,7 @@ macro_rules! message_tests {
         mod redis_messages {$(
             #[tokio::test]
             async fn $case() {
-                let world = crate::support::backend::Backend::redis(std::time::Duration::from_secs(600));
+                let world = crate::support::backend::Backend::redis(std::time::Duration::from_mins(10));
                 crate::suite::$module::$case(&world).await;
             }
         )*}

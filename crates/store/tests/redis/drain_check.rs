@@ -1,6 +1,8 @@
 //! The drain check on real streams, including deleted, trimmed and claimed entries (protocol:
 //! "Resizing").
 
+use std::assert_matches;
+
 use crate::support::stores::store;
 use rsc_group_core::ShardSet;
 use rsc_protocol::resize::BlockReason::{self, GroupMissing, Pending, Undelivered, WrongType};
@@ -334,13 +336,10 @@ async fn fails_on_replica_or_unavailable_server() {
     shard.server.exec(&["REPLICAOF", "127.0.0.1", &free_port().to_string()]);
     let error = shard.store.check_drained("orders", &shards, &[]).await.unwrap_err();
     // A replica may lag, so it cannot confirm that a shard is drained.
-    assert!(
-        matches!(&error, StoreError::Rejected(text) if text.to_string().contains("READONLY")),
-        "{error:?}"
-    );
+    assert_matches!(&error, StoreError::Rejected(text) if text.to_string().contains("READONLY"));
     shard.server.kill();
     let error = shard.store.check_drained("orders", &shards, &[]).await.unwrap_err();
-    assert!(matches!(error, StoreError::Unavailable(_)), "{error:?}");
+    assert_matches!(error, StoreError::Unavailable(_));
 }
 
 #[tokio::test]

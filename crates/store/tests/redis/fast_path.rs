@@ -1,5 +1,6 @@
 //! The fast path: renewing leases in one round trip without the group mutex.
 
+use std::assert_matches;
 use std::ops::RangeInclusive;
 
 use rsc_group_core::StoreVersion;
@@ -50,7 +51,7 @@ async fn only_verifies_version_without_write() {
     let version = create_group(&store, &group("orders")).await;
     let before = stored_fields(&server);
     let reply = store.try_renew_leases(&group("orders"), &version, None, around_now(&store).await).await;
-    assert!(matches!(reply, RenewOutcome::Applied { version: same, .. } if same == version));
+    assert_matches!(reply, RenewOutcome::Applied { version: same, .. } if same == version);
     assert_eq!(stored_fields(&server), before);
 }
 
@@ -72,7 +73,7 @@ async fn declines_when_locked_path_is_required() {
     for (case, change, undo) in changes {
         server.try_query::<redis::Value>(change).unwrap();
         let before = stored_fields(&server);
-        assert!(matches!(renew(&store, &version).await, RenewOutcome::Declined), "{case}");
+        assert_matches!(renew(&store, &version).await, RenewOutcome::Declined, "{case}");
         assert_eq!(stored_fields(&server), before, "{case}");
         server.try_query::<redis::Value>(undo).unwrap();
     }
@@ -83,20 +84,21 @@ async fn declines_when_locked_path_is_required() {
         ("Redis time is before the range", now.plus(60_000)..=now.plus(120_000)),
     ] {
         let reply = store.try_renew_leases(&group("orders"), &version, Some(&write), times).await;
-        assert!(matches!(reply, RenewOutcome::Declined), "{case}");
+        assert_matches!(reply, RenewOutcome::Declined, "{case}");
     }
     let full = full_write("{}", 2);
     let reply =
         store.try_renew_leases(&group("orders"), &version, Some(&full), around_now(&store).await).await;
-    assert!(matches!(reply, RenewOutcome::Declined), "not a lease-only write");
-    assert!(
-        matches!(renew(&store, &version).await, RenewOutcome::Applied { .. }),
+    assert_matches!(reply, RenewOutcome::Declined, "not a lease-only write");
+    assert_matches!(
+        renew(&store, &version).await,
+        RenewOutcome::Applied { .. },
         "succeeds once all conditions hold"
     );
 
     for (case, command) in [("a string", &["SET", METADATA, "x"][..]), ("nothing", &["DEL", METADATA])] {
         server.try_query::<redis::Value>(command).unwrap();
-        assert!(matches!(renew(&store, &version).await, RenewOutcome::Declined), "{case}");
+        assert_matches!(renew(&store, &version).await, RenewOutcome::Declined, "{case}");
     }
     assert_eq!(
         server.try_query::<i64>(&["EXISTS", METADATA]).unwrap(),

@@ -1,5 +1,7 @@
 //! At `maxmemory`, existing groups keep working, and nothing new can be created.
 
+use std::assert_matches;
+
 use rsc_group_core::{ShardSet, Tombstone};
 use rsc_store::{
     AuditList, AuditTrail, GroupHistory, GroupIndex, HealthCheck, MetadataStore, ProvisionError, RedisStore,
@@ -62,10 +64,10 @@ async fn rejects_only_new_groups_and_shards() {
     store.provision("orders", "billing", &ShardSet::from(0..2)).await.unwrap();
     for (name, shards) in [("billing", 0..3), ("mail", 0..2)] {
         let error = store.provision("orders", name, &ShardSet::from(shards)).await.unwrap_err();
-        assert!(matches!(&error, ProvisionError::Store(error) if is_out_of_memory(error)), "{error:?}");
+        assert_matches!(&error, ProvisionError::Store(error) if is_out_of_memory(error));
     }
     let created = store.create(&group("orders"), &token(), None, &largest_write(1)).await;
-    assert!(matches!(&created, WriteOutcome::NotApplied(error) if is_out_of_memory(error)), "{created:?}");
+    assert_matches!(&created, WriteOutcome::NotApplied(error) if is_out_of_memory(error));
     assert_eq!(server.query::<u64>(&["DBSIZE"]), 2);
 }
 

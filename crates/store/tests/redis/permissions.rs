@@ -1,5 +1,7 @@
 //! Writes stay atomic and report the correct outcome when an ACL permission is missing.
 
+use std::assert_matches;
+
 use crate::support::stores::{METADATA, MUTEX, TOMBSTONE, largest_write, settings, store, stored_fields};
 use crate::support::{create_group, expect_applied, group, lock_and_load, token};
 use rsc_group_core::{ShardSet, Tombstone};
@@ -190,7 +192,7 @@ async fn reloads_stale_cache_with_documented_permissions() {
     let (holder, _) = lock_and_load(&store, &group, None).await;
     expect_applied(store.commit(&group, &holder, &stale, &largest_write(2)).await);
     let result = store.lock_and_load(&group, &token(), None, Some(&stale)).await.unwrap();
-    assert!(matches!(result, LockResult::Loaded { .. }), "{result:?}");
+    assert_matches!(result, LockResult::Loaded { .. });
 }
 
 #[tokio::test]

@@ -1,5 +1,7 @@
 //! Preflight checks: server mode, authentication, permissions and TLS.
 
+use std::assert_matches;
+
 use crate::support::stores::{settings, store};
 use crate::support::{create_group, group};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
@@ -37,15 +39,10 @@ async fn reports_mode_mismatch() {
     .await;
     // A node without slots is a transient error.
     let error = RedisStore::new(&cluster(node.url())).unwrap().preflight().await.unwrap_err();
-    assert!(
-        matches!(&error, StoreError::Rejected(text) if text.to_string().starts_with("CLUSTERDOWN") && text.to_string().contains("no node that serves slots")),
-        "{error:?}"
-    );
+    assert_matches!(&error, StoreError::Rejected(text) if text.to_string().starts_with("CLUSTERDOWN") && text.to_string().contains("no node that serves slots"));
     // So is a replica.
     plain.exec(&["REPLICAOF", "127.0.0.1", "1"]);
-    assert!(
-        matches!(store(plain.url()).preflight().await, Err(StoreError::Rejected(text)) if text.to_string().contains("READONLY"))
-    );
+    assert_matches!(store(plain.url()).preflight().await, Err(StoreError::Rejected(text)) if text.to_string().contains("READONLY"));
 }
 
 #[tokio::test]
@@ -206,10 +203,7 @@ async fn connects_over_tls_and_explains_failures() {
     assert_misconfigured(&mistaken, &["runs without TLS", "redis://"]).await;
     let plain = settings(tls_url(&server).replace("rediss://", "redis://"));
     let error = RedisStore::new(&plain).unwrap().preflight().await.unwrap_err();
-    assert!(
-        matches!(&error, StoreError::Unavailable(text) if text.to_string().contains("rediss://")),
-        "{error:?}"
-    );
+    assert_matches!(&error, StoreError::Unavailable(text) if text.to_string().contains("rediss://"));
 
     let named = certificates.server("other", "no");
     let mut settings = trusting(tls_url(&named));

@@ -1,5 +1,6 @@
 //! Confirmed calls wait for replicas, even if they write nothing themselves.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use rsc_group_core::ShardSet;
@@ -28,7 +29,7 @@ async fn reads_and_repeated_writes_wait_for_replicas() {
     let error = confirmed(store.read(&group)).await.unwrap_err();
     assert!(error.replication_error().is_some(), "{error}");
     let repeated = confirmed(store.provision("orders", "billing", &shards)).await;
-    assert!(matches!(&repeated, Err(ProvisionError::Store(error)) if error.replication_error().is_some()));
+    assert_matches!(&repeated, Err(ProvisionError::Store(error)) if error.replication_error().is_some());
 
     replica.resume();
     confirmed(store.provision("orders", "billing", &shards)).await.unwrap();

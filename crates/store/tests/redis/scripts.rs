@@ -1,5 +1,6 @@
 //! Script execution and shard provisioning.
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -120,7 +121,7 @@ async fn survives_script_flush_under_load() {
                 let mut version = create_group(&*store, &group).await;
                 for revision in 2..=150 {
                     let (token, lock_result) = lock_and_load(&*store, &group, Some(&version)).await;
-                    assert!(matches!(lock_result, LockResult::Unchanged { .. }), "{lock_result:?}");
+                    assert_matches!(lock_result, LockResult::Unchanged { .. });
                     version = expect_applied(
                         store.commit(&group, &token, &version, &full_write("{}", revision)).await,
                     );
@@ -165,7 +166,7 @@ async fn script_keys_share_one_slot() {
         store.read(&group).await.unwrap();
         expect_applied(store.delete(&group, &holder, Some(&version), Some(&left)).await);
         let (holder, lock_result) = lock_and_load(&store, &group, None).await;
-        assert!(matches!(lock_result, LockResult::Missing { tombstone: Some(_), .. }), "{lock_result:?}");
+        assert_matches!(lock_result, LockResult::Missing { tombstone: Some(_), .. });
         expect_applied(store.create(&group, &holder, Some(&left), &write).await);
         assert!(store.extend_lock(&group, &holder).await.unwrap());
         store.unlock(&group, &holder).await.unwrap();
@@ -195,10 +196,7 @@ async fn provisioning_reports_wrong_key_type() {
     let store = store(server.url());
     server.exec(&["RPUSH", "orders:301", "x"]);
     let error = store.provision("orders", "billing", &ShardSet::from(0..600)).await.unwrap_err();
-    assert!(
-        matches!(&error, ProvisionError::WrongType { key, found } if key == "orders:301" && found == "list"),
-        "{error:?}"
-    );
+    assert_matches!(&error, ProvisionError::WrongType { key, found } if key == "orders:301" && found == "list");
     assert!(error.to_string().contains("orders:301"), "{error}");
     server.exec(&["DEL", "orders:301"]);
     store.provision("orders", "billing", &ShardSet::from(0..600)).await.unwrap();
@@ -231,5 +229,5 @@ async fn provisioning_reports_redis_errors() {
     assert!(text.to_string().starts_with("NOPERM") && text.to_string().contains("orders:0"), "{text}");
     server.kill();
     let error = store.provision("orders", "billing", &ShardSet::from(0..2)).await.unwrap_err();
-    assert!(matches!(error, ProvisionError::Store(StoreError::Unavailable(_))), "{error:?}");
+    assert_matches!(error, ProvisionError::Store(StoreError::Unavailable(_)));
 }

@@ -1,5 +1,6 @@
 //! The store on Redis Sentinel: master discovery and failover.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use crate::support::stores::{METADATA, settings};
@@ -40,18 +41,12 @@ async fn unreachable_master_suggests_node_mappings() {
     settings.connection.connect_timeout = Duration::from_secs(2);
     let error = RedisStore::new(&settings).unwrap().preflight().await.unwrap_err();
     let address = redis.server_urls()[0].trim_start_matches("redis://").to_owned();
-    assert!(
-        matches!(&error, StoreError::Unavailable(text) if text.to_string().contains("redis.node-mappings")
-            && text.to_string().contains(&format!("the master announced as {address}"))),
-        "{error:?}"
-    );
+    assert_matches!(&error, StoreError::Unavailable(text) if text.to_string().contains("redis.node-mappings")
+            && text.to_string().contains(&format!("the master announced as {address}")));
     // The hint does not apply when no sentinel replies.
     redis.sentinels().for_each(|sentinel| redis.sentinel(sentinel).kill());
     let error = RedisStore::new(&settings).unwrap().preflight().await.unwrap_err();
-    assert!(
-        matches!(&error, StoreError::Unavailable(text) if !text.to_string().contains("redis.node-mappings")),
-        "{error:?}"
-    );
+    assert_matches!(&error, StoreError::Unavailable(text) if !text.to_string().contains("redis.node-mappings"));
 }
 
 #[tokio::test]
@@ -178,7 +173,7 @@ async fn distinguishes_misconfiguration_from_outage() {
     // One wrong address among good ones does not matter.
     check(&|settings| settings.connection.urls[0] = "redis://127.0.0.1:1".into()).await.unwrap();
     let away = check(&|settings| settings.connection.urls = vec!["redis://127.0.0.1:1".into()]).await;
-    assert!(matches!(away, Err(StoreError::Unavailable(_))), "{away:?}");
+    assert_matches!(away, Err(StoreError::Unavailable(_)));
 }
 
 #[tokio::test]

@@ -1,6 +1,7 @@
 //! Atomic check-and-delete of shards, and drain checks over long pending lists (protocol:
 //! "Resizing").
 
+use std::assert_matches;
 use std::time::Duration;
 
 use crate::support::stores::{store, store_with_timeout};
@@ -213,7 +214,7 @@ async fn deletion_can_be_retried_after_lost_reply() {
     proxy.disconnect_on_next_reply();
     let error =
         store.delete_shard("orders", 0, &billing(), &[], rsc_protocol::Timestamp::MAX).await.unwrap_err();
-    assert!(matches!(error, StoreError::Unavailable(_)), "{error:?}");
+    assert_matches!(error, StoreError::Unavailable(_));
     assert_eq!(
         store.delete_shard("orders", 0, &billing(), &[], rsc_protocol::Timestamp::MAX).await.unwrap(),
         ShardDeletion::Absent
@@ -231,15 +232,9 @@ async fn deletes_nothing_when_writes_are_rejected() {
     server.exec(&["CONFIG", "SET", "min-replicas-to-write", "1"]);
     let error =
         store.delete_shard("orders", 0, &billing(), &[], rsc_protocol::Timestamp::MAX).await.unwrap_err();
-    assert!(
-        matches!(&error, StoreError::Rejected(text) if text.to_string().contains("NOREPLICAS")),
-        "{error:?}"
-    );
+    assert_matches!(&error, StoreError::Rejected(text) if text.to_string().contains("NOREPLICAS"));
     let error = store.check_drained("orders", &ShardSet::from([0]), &billing()).await.unwrap_err();
-    assert!(
-        matches!(&error, StoreError::Rejected(text) if text.to_string().contains("NOREPLICAS")),
-        "{error:?}"
-    );
+    assert_matches!(&error, StoreError::Rejected(text) if text.to_string().contains("NOREPLICAS"));
     assert!(server.exists("orders:0"));
 }
 

@@ -1,5 +1,7 @@
 //! Monitoring reads of shard streams.
 
+use std::assert_matches;
+
 use crate::support::stores::store;
 use rsc_group_core::ShardSet;
 use rsc_protocol::monitoring::EntryId;
@@ -97,10 +99,7 @@ async fn reports_wrong_type_and_denied_commands() {
         store.existing_streams("orders", 0..3).await.unwrap_err(),
     ];
     for error in errors {
-        assert!(
-            matches!(&error, StoreError::Rejected(text) if text.to_string().contains("orders:0")),
-            "{error:?}"
-        );
+        assert_matches!(&error, StoreError::Rejected(text) if text.to_string().contains("orders:0"));
     }
 }
 

@@ -1,6 +1,7 @@
 //! Write outcomes: an error reply means that nothing was written; a lost reply means that the
 //! outcome is unknown.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use crate::support::stores::{
@@ -54,10 +55,7 @@ async fn reconnects_after_readonly_error() {
     server.exec(&["REPLICAOF", "127.0.0.1", "1"]);
     for connections in 1..4 {
         let error = store.lock_and_load(&group("orders"), &token(), None, None).await.unwrap_err();
-        assert!(
-            matches!(&error, StoreError::Rejected(text) if text.to_string().contains("READONLY")),
-            "{error:?}"
-        );
+        assert_matches!(&error, StoreError::Rejected(text) if text.to_string().contains("READONLY"));
         assert_eq!(proxy.accepted_connections(), connections);
     }
 }
@@ -120,10 +118,8 @@ async fn unreachable_server_yields_not_applied() {
         }
     }
     let error = store.ping().await.unwrap_err();
-    assert!(
-        matches!(&error, StoreError::Unavailable(text) if text.to_string().contains("refused")),
-        "{error}"
-    );
+    assert_matches!(&error, StoreError::Unavailable(text) if text.to_string().contains("refused"),
+        "{error}");
 }
 
 #[tokio::test]
@@ -136,12 +132,9 @@ async fn commit_fails_if_server_dies_after_lock() {
     server.kill();
     // The outcome depends on whether the commit is sent before the disconnect is detected.
     let first = store.commit(&group, &holder, &version, &largest_write(2)).await;
-    assert!(
-        matches!(first, WriteOutcome::Unknown(_) | WriteOutcome::NotApplied(StoreError::Unavailable(_))),
-        "{first:?}"
-    );
+    assert_matches!(first, WriteOutcome::Unknown(_) | WriteOutcome::NotApplied(StoreError::Unavailable(_)));
     for outcome in every_write(&store, &group, &holder, &version).await {
-        assert!(matches!(outcome, WriteOutcome::NotApplied(StoreError::Unavailable(_))), "{outcome:?}");
+        assert_matches!(outcome, WriteOutcome::NotApplied(StoreError::Unavailable(_)));
     }
 }
 
@@ -182,18 +175,18 @@ async fn commit_timeout_yields_unknown() {
     let started = std::time::Instant::now();
     let outcome = store.commit(&group, &holder, &version, &largest_write(2)).await;
     let took = started.elapsed();
-    assert!(matches!(outcome, WriteOutcome::Unknown(StoreError::Unavailable(_))), "{outcome:?}");
+    assert_matches!(outcome, WriteOutcome::Unknown(StoreError::Unavailable(_)));
     assert!(took >= timeout && took < timeout * 5, "{took:?}");
     // The server is still paused, so reconnecting fails and nothing is sent.
     let outcome = store.commit(&group, &holder, &version, &largest_write(2)).await;
-    assert!(matches!(outcome, WriteOutcome::NotApplied(StoreError::Unavailable(_))), "{outcome:?}");
+    assert_matches!(outcome, WriteOutcome::NotApplied(StoreError::Unavailable(_)));
     server.resume();
     eventually("the store works again", || async { store.ping().await.is_ok() }).await;
     // The delayed commit may or may not have run. Take over its token and reload.
     let fresh = token();
     let mut lock_result = store.lock_and_load(&group, &fresh, Some(&holder), Some(&version)).await;
     while let Err(error) = lock_result {
-        assert!(matches!(error, StoreError::Unavailable(_)), "{error:?}");
+        assert_matches!(error, StoreError::Unavailable(_));
         lock_result = store.lock_and_load(&group, &fresh, Some(&holder), Some(&version)).await;
     }
     let revision = match lock_result.unwrap() {
@@ -206,7 +199,7 @@ async fn commit_timeout_yields_unknown() {
     };
     // Either way, the old token can no longer write.
     let late = store.commit(&group, &holder, &version, &largest_write(2)).await;
-    assert!(matches!(late, WriteOutcome::Conflict(Conflict::MutexLost)), "{late:?} at {revision}");
+    assert_matches!(late, WriteOutcome::Conflict(Conflict::MutexLost), "{late:?} at {revision}");
 }
 
 /// Waits for the server first, because the store's timeout is short.
@@ -225,12 +218,12 @@ async fn lost_reply_yields_unknown() {
     let (holder, _) = lock_and_load(&store, &group, None).await;
     proxy.discard_replies(true);
     let outcome = store.commit(&group, &holder, &version, &largest_write(2)).await;
-    assert!(matches!(outcome, WriteOutcome::Unknown(StoreError::Unavailable(_))), "{outcome:?}");
+    assert_matches!(outcome, WriteOutcome::Unknown(StoreError::Unavailable(_)));
     assert_eq!(stored_fields(&server)["revision"], b"2");
     assert!(!server.exists(MUTEX));
     proxy.discard_replies(false);
     let (_, lock_result) = lock_and_load(&store, &group, Some(&version)).await;
-    assert!(matches!(lock_result, LockResult::Loaded { .. }), "{lock_result:?}");
+    assert_matches!(lock_result, LockResult::Loaded { .. });
 }
 
 #[tokio::test]
@@ -244,7 +237,7 @@ async fn disconnect_before_reply_yields_unknown() {
     store.ping().await.unwrap();
     proxy.disconnect_on_next_reply();
     let outcome = store.create(&group, &creator, None, &largest_write(1)).await;
-    assert!(matches!(outcome, WriteOutcome::Unknown(StoreError::Unavailable(_))), "{outcome:?}");
+    assert_matches!(outcome, WriteOutcome::Unknown(StoreError::Unavailable(_)));
     let write_id = String::from_utf8(stored_fields(&server)["writeId"].clone()).unwrap();
     let version = StoreVersion { revision: StoreRevision(1), live_revision: LiveRevision(1), write_id };
 
@@ -257,13 +250,13 @@ async fn disconnect_before_reply_yields_unknown() {
     .await;
     proxy.disconnect_on_next_reply();
     let outcome = store.commit(&group, &creator, &version, &largest_write(2)).await;
-    assert!(matches!(outcome, WriteOutcome::Unknown(StoreError::Unavailable(_))), "{outcome:?}");
+    assert_matches!(outcome, WriteOutcome::Unknown(StoreError::Unavailable(_)));
     assert_eq!(stored_fields(&server)["revision"], b"2");
 
     let (holder, _) = lock_and_load(&store, &group, None).await;
     proxy.disconnect_on_next_reply();
     let outcome = store.delete(&group, &holder, None, None).await;
-    assert!(matches!(outcome, WriteOutcome::Unknown(StoreError::Unavailable(_))), "{outcome:?}");
+    assert_matches!(outcome, WriteOutcome::Unknown(StoreError::Unavailable(_)));
     assert!(!server.exists(METADATA));
 }
 
@@ -284,6 +277,6 @@ async fn reports_non_redis_server() {
     let StoreError::Misconfigured(message) = error else { panic!("{error:?}") };
     assert!(message.to_string().contains("does not speak the Redis protocol"), "{message}");
     for outcome in every_write(&store, &group("orders"), &token(), &StoreVersion::default()).await {
-        assert!(matches!(outcome, WriteOutcome::NotApplied(_) | WriteOutcome::Unknown(_)), "{outcome:?}");
+        assert_matches!(outcome, WriteOutcome::NotApplied(_) | WriteOutcome::Unknown(_));
     }
 }

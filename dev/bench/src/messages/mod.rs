@@ -44,7 +44,7 @@ const LATENCY_SAMPLES: u64 = 2_000;
 const LATENCY_INTERVAL: Duration = Duration::from_millis(2);
 /// The longest acceptable median latency, as a multiple of the plain loop's.
 const MAX_LATENCY_RATIO: f64 = 3.0;
-const TIMEOUT: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_mins(2);
 
 type Entries = Vec<(String, Vec<(Vec<u8>, Vec<u8>)>)>;
 
@@ -216,7 +216,7 @@ impl Target {
             .coordinator(&self.coordinator)
             .credentials(Credentials::basic("bench", "bench"));
         let builder = builder.redis(self.redis.clone()).stream(&self.stream).group(GROUP);
-        let builder = builder.concurrency(1).retry_for(Duration::from_secs(60 * 60));
+        let builder = builder.concurrency(1).retry_for(Duration::from_hours(1));
         let handler = move |message: Message| {
             recorder.count(message.field("sent"));
             std::future::ready(Ok::<(), BoxError>(()))

@@ -28,7 +28,7 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_IN_FLIGHT: Duration = Duration::from_millis(250);
 
 /// Longer than any test.
-const FOREVER: Duration = Duration::from_secs(3_600);
+const FOREVER: Duration = Duration::from_hours(1);
 
 /// When the cache is refreshed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -21,7 +21,7 @@ use crate::commands::maintenance::RedisContext;
 /// Smallest skew against the local clock that is reported.
 const SKEW_THRESHOLD_MS: i64 = 1_000;
 /// A shard's newest ID is reported if it is further ahead of its server's clock than this.
-const MAX_ID_LEAD: Duration = Duration::from_secs(60);
+const MAX_ID_LEAD: Duration = Duration::from_mins(1);
 const MAX_CONCURRENT_READS: usize = 8;
 
 /// Bounds on how far a server's clock is ahead of the local one, in milliseconds.

@@ -97,7 +97,7 @@ pub(super) struct FailureBudget {
 
 impl FailureBudget {
     pub(super) fn new() -> Self {
-        FailureBudget { remaining: Duration::from_secs(60) }
+        FailureBudget { remaining: Duration::from_mins(1) }
     }
 
     /// Runs `query` unless the budget is exhausted.

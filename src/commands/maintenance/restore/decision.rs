@@ -157,6 +157,8 @@ fn decide_overwrite(
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use rsc_group_core::{Settings, StoreVersion, lifecycle};
     use rsc_protocol::{GroupKey, LiveRevision, StoreRevision, Timestamp};
 
@@ -185,10 +187,8 @@ mod tests {
         let mut recreated = loaded(1, 1, "other");
         recreated.group.created_at = Timestamp::from_millis(1_001);
         let recreated = Current::Valid(Box::new(recreated));
-        assert!(
-            matches!(decide(&backup, &recreated, false), Decision::Reject(reason) if reason.contains("was recreated"))
-        );
-        assert!(matches!(decide(&backup, &recreated, true), Decision::Restore { .. }));
+        assert_matches!(decide(&backup, &recreated, false), Decision::Reject(reason) if reason.contains("was recreated"));
+        assert_matches!(decide(&backup, &recreated, true), Decision::Restore { .. });
     }
 
     #[test]
@@ -208,16 +208,14 @@ mod tests {
         ] {
             let decision = decide(&backup, &current, false);
             assert_eq!(matches!(decision, Decision::Restore { .. }), allowed, "{current:?}: {decision:?}");
-            assert!(matches!(decide(&backup, &current, true), Decision::Restore { .. }), "{current:?}");
+            assert_matches!(decide(&backup, &current, true), Decision::Restore { .. }, "{current:?}");
         }
         assert_eq!(decide(&backup, &Current::Same, true), Decision::Unchanged);
         let edited = Current::Valid(Box::new(loaded(10, 20, "w")));
-        assert!(
-            matches!(decide(&backup, &edited, false), Decision::Reject(reason) if reason.contains("one of them was edited"))
-        );
-        assert!(matches!(decide(&backup, &edited, true), Decision::Restore { .. }));
+        assert_matches!(decide(&backup, &edited, false), Decision::Reject(reason) if reason.contains("one of them was edited"));
+        assert_matches!(decide(&backup, &edited, true), Decision::Restore { .. });
         let other = Current::KeyCollision("a:b".to_owned());
-        assert!(matches!(decide(&backup, &other, true), Decision::Reject(_)));
+        assert_matches!(decide(&backup, &other, true), Decision::Reject(_));
     }
 
     #[test]

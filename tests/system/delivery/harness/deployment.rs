@@ -20,7 +20,7 @@ use super::shards::Shards;
 use super::{command_producer, producers};
 use rsc_testkit::{DaemonBuilder, Stream};
 
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2 * 60);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_mins(2);
 /// Few enough that a batch has several messages with each key.
 const KEYS_PER_TASK: u32 = 7;
 

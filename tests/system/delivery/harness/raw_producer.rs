@@ -19,7 +19,7 @@ use rsc_testkit::{Api, group_path};
 const KEYS: u32 = 97;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Longer than any injected coordinator outage.
-const MAX_ROUTING_OUTAGE: Duration = Duration::from_secs(60);
+const MAX_ROUTING_OUTAGE: Duration = Duration::from_mins(1);
 
 pub(super) struct RawProducer {
     group: GroupKey,

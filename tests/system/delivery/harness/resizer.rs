@@ -26,7 +26,7 @@ pub(super) const MIN_SHARDS: u32 = 2;
 const MAX_STEP: u32 = 4;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The longest time for a request to change the routing, or for a migration to finish.
-const TIMEOUT: Duration = Duration::from_secs(3 * 60);
+const TIMEOUT: Duration = Duration::from_mins(3);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {

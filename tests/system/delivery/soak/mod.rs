@@ -36,10 +36,10 @@ const ROUND_MINUTES: u64 = 25;
 /// A longer run would have more dead letters than the verdict reads.
 const MAX_MINUTES: u64 = 75;
 /// The longest wait for anything. An outage of Redis silences other alerts for five minutes.
-const TIMEOUT: Duration = Duration::from_secs(9 * 60);
+const TIMEOUT: Duration = Duration::from_mins(9);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The uneventful end of the run, in which an alert that is late can still fire.
-const QUIET_END: Duration = Duration::from_secs(60);
+const QUIET_END: Duration = Duration::from_mins(1);
 
 /// Returns the seconds since the Unix epoch, which are Prometheus's unit.
 fn now() -> u64 {

@@ -16,7 +16,7 @@ use crate::delivery::harness::{
 use crate::production::{GROUP, Production, STREAM};
 
 /// Longer than any run, so that the message that fails throughout is never dead-lettered.
-const RETRY_FOR: Duration = Duration::from_secs(2 * 60 * 60);
+const RETRY_FOR: Duration = Duration::from_hours(2);
 const HANDOFF_WAIT: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug)]

@@ -26,7 +26,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const PAGE_SIZE: usize = 1_000;
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// Long, because shards are created sequentially and mutations are never retried.
-const MUTATION_TIMEOUT: Duration = Duration::from_secs(120);
+const MUTATION_TIMEOUT: Duration = Duration::from_mins(2);
 /// Allows for slow password hashing.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(20);
 /// Must exceed the 2 s that `/readyz` waits for the store.

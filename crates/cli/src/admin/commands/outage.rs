@@ -8,7 +8,7 @@ use crate::admin::error::{CommandResult, Exit};
 use crate::admin::output::format::escaped;
 
 /// A command that waits for a change fails once it has had no answer for this long.
-const MAX_OUTAGE: Duration = Duration::from_secs(60);
+const MAX_OUTAGE: Duration = Duration::from_mins(1);
 
 /// Decides whether a failed poll ends its command.
 pub(super) struct OutageTolerance {

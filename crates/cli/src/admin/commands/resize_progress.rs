@@ -15,7 +15,7 @@ use super::problems::headline;
 use crate::admin::output::format::{at_least, escaped};
 
 /// Without a terminal, the time before the first line, and between two lines.
-const LINE_INTERVAL: Duration = Duration::from_secs(60);
+const LINE_INTERVAL: Duration = Duration::from_mins(1);
 
 /// A line that is redrawn on a terminal, and otherwise printed occasionally.
 pub(super) struct Progress {

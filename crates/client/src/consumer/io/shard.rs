@@ -27,7 +27,7 @@ use crate::transport::permissions::immediate_wait;
 
 /// The delay between two removals of idle consumer names grows within this range.
 const MIN_CLEANUP_DELAY: Duration = Duration::from_secs(1);
-const MAX_CLEANUP_DELAY: Duration = Duration::from_secs(600);
+const MAX_CLEANUP_DELAY: Duration = Duration::from_mins(10);
 
 pub(crate) struct ShardIo {
     context: Arc<Context>,

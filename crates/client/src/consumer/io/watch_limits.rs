@@ -11,7 +11,7 @@ use crate::consumer::context::Context;
 
 /// The limit per node after one has refused a connection. It leaves room for other clients.
 const FALLBACK_CONNECTIONS: usize = 16;
-const FALLBACK_DURATION: Duration = Duration::from_secs(60 * 60);
+const FALLBACK_DURATION: Duration = Duration::from_hours(1);
 
 /// The number of [`Descriptor`]s in the process, whose consumers share one open file limit.
 static DESCRIPTORS: AtomicU64 = AtomicU64::new(0);

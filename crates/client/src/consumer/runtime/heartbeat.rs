@@ -35,7 +35,7 @@ const RETRIES_BEFORE_WARNING: u64 = 3;
 /// The warning is repeated after this many more.
 const RETRIES_BETWEEN_WARNINGS: u64 = 30;
 /// The member requests a rebalance timeout that exceeds its longest drain by this much.
-const REBALANCE_TIMEOUT_MARGIN: Duration = Duration::from_secs(60);
+const REBALANCE_TIMEOUT_MARGIN: Duration = Duration::from_mins(1);
 /// The most rows in `shardProgress`. With the longest names, they fit beside 10,000 draining shards into
 /// the smallest body that a coordinator accepts.
 const MAX_PROGRESS_ROWS: usize = 256;

@@ -22,7 +22,7 @@ use crate::transport::will::{OpenWill, WillConnector, WillError};
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
-const REFUSED_RETRY_DELAY: Duration = Duration::from_secs(600);
+const REFUSED_RETRY_DELAY: Duration = Duration::from_mins(10);
 
 /// Starts the task that keeps the will until the member has terminated and retains no key. Call it before
 /// the first heartbeat.

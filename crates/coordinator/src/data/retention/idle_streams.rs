@@ -85,7 +85,7 @@ mod tests {
         };
         assert!(is_skipped(|_| {}));
         assert!(is_skipped(|idle| idle.oldest_age = None));
-        assert!(!is_skipped(|idle| idle.oldest_age = Some(Duration::from_secs(60))));
+        assert!(!is_skipped(|idle| idle.oldest_age = Some(Duration::from_mins(1))));
         assert!(!is_skipped(|idle| idle.sample_age = Duration::from_secs(31)));
         assert!(!is_skipped(|idle| idle.shards = ShardSet::from(0..2)));
         assert!(!is_skipped(|idle| idle.epoch = 9));

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use crate::monitoring::sample::Sample;
 
-const WINDOW: Duration = Duration::from_secs(15 * 60);
+const WINDOW: Duration = Duration::from_mins(15);
 const STEP_SECONDS: u32 = 10;
 
 /// The part of a sample that is kept.

@@ -378,7 +378,7 @@ mod tests {
         for (checked_after, is_stalled) in [(10, true), (55, false)] {
             let mut idle = sample(None, started, 0, None);
             renew_sample(&mut idle, started + Duration::from_secs(checked_after));
-            let next = sample(Some(&idle), started + Duration::from_secs(60), 1, None);
+            let next = sample(Some(&idle), started + Duration::from_mins(1), 1, None);
             let has_stall = next.notices.iter().any(|problem| problem.kind == ProblemKind::Stalled);
             assert_eq!(has_stall, is_stalled, "{:?}", next.notices);
         }

@@ -1,5 +1,6 @@
 //! Creating streams and groups.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -182,9 +183,9 @@ fn only_one_concurrent_creation_succeeds() {
         let succeeded: Vec<_> = results.iter().filter_map(|result| result.as_ref().ok()).collect();
         assert_eq!(succeeded.len(), 1);
         for error in results.iter().filter_map(|result| result.as_ref().err()) {
-            assert!(
-                matches!(error.code.as_str(), "GROUP_ALREADY_EXISTS" | "COORDINATOR_STATE_MUTEX_UNAVAILABLE"),
-                "{error:?}"
+            assert_matches!(
+                error.code.as_str(),
+                "GROUP_ALREADY_EXISTS" | "COORDINATOR_STATE_MUTEX_UNAVAILABLE"
             );
         }
         assert_eq!(stored_group(&instances[0], &orders()).await.shard_count, succeeded[0].shard_count);
@@ -262,7 +263,7 @@ fn rollback_preserves_tombstone() {
 fn completes_or_rolls_back_after_store_faults() {
     with_real_clock(async {
         let server = RedisServer::start();
-        let store = FaultyStore::new(server.store_with(Duration::from_secs(3_600)));
+        let store = FaultyStore::new(server.store_with(Duration::from_hours(1)));
         let coordinator = start(long_lease("a"), &store);
         let recoverable = [
             ("create", Fault::ReplyLost),
@@ -334,6 +335,8 @@ fn continues_after_caller_disconnects() {
 }
 
 mod real_time {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -379,7 +382,7 @@ mod real_time {
             let mut member = MemberState::new("m1");
             eventually("the member is admitted", async || {
                 let response = member.heartbeat(&other, &orders()).await.unwrap();
-                assert!(matches!(response.status, Status::Retry | Status::Ok), "{response:?}");
+                assert_matches!(response.status, Status::Retry | Status::Ok);
                 response.status == Status::Ok
             })
             .await;

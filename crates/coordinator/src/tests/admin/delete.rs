@@ -73,7 +73,7 @@ fn expired_members_do_not_block_deletion() {
         let mut settings = settings("a");
         settings.timing.member_lease_ttl_ms = 1_000;
         // Allow only one tick, so that the deletion must run maintenance itself.
-        settings.tick_interval = Duration::from_secs(3_600);
+        settings.tick_interval = Duration::from_hours(1);
         let coordinator = start(settings, &store);
         create(&coordinator, &orders(), 4).await;
         coordinator.registry().request_tick(&orders());

@@ -27,7 +27,7 @@ fn assert_definite<T: std::fmt::Debug>(result: Result<T, CoordinatorError>) -> C
 
 /// A tick also loads the group, so it could take a fault that is meant for the request.
 fn without_ticks() -> CoordinatorSettings {
-    CoordinatorSettings { tick_interval: Duration::from_secs(3_600), ..long_lease("a") }
+    CoordinatorSettings { tick_interval: Duration::from_hours(1), ..long_lease("a") }
 }
 
 #[test]

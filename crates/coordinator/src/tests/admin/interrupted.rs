@@ -13,7 +13,7 @@ use crate::tests::*;
 
 /// A store whose mutexes outlast every test.
 fn faulty_memory_store() -> (Arc<MemoryStore>, Arc<FaultyStore>) {
-    let memory = Arc::new(MemoryStore::new(Keys::default(), Duration::from_secs(3_600)));
+    let memory = Arc::new(MemoryStore::new(Keys::default(), Duration::from_hours(1)));
     let store = FaultyStore::new(memory.clone());
     (memory, store)
 }

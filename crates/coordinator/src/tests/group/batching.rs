@@ -212,7 +212,7 @@ async fn run_with_late_arrival(lease: Duration, longer: Duration) -> (u64, Optio
 #[test]
 fn request_arriving_during_lock_joins_batch() {
     with_paused_clock(async {
-        let txns = run_with_late_arrival(Duration::from_secs(86_400), Duration::ZERO).await;
+        let txns = run_with_late_arrival(Duration::from_hours(24), Duration::ZERO).await;
         assert_eq!(txns, (1, Some(2)));
     });
 }

@@ -26,7 +26,7 @@ type Fixture = (std::sync::Arc<FaultyStore>, Coordinator, MemberState);
 
 async fn with_one_member(server: &RedisServer) -> Fixture {
     // A long TTL makes a leaked mutex fail the test instead of expiring.
-    with_one_member_in(server.store_with(Duration::from_secs(3_600))).await
+    with_one_member_in(server.store_with(Duration::from_hours(1))).await
 }
 
 async fn with_one_member_in(store: Arc<dyn GroupStore>) -> Fixture {

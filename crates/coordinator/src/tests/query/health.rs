@@ -1,5 +1,7 @@
 //! Missing, corrupt and colliding metadata.
 
+use std::assert_matches;
+
 use rsc_protocol::instance::ActorState;
 use rsc_protocol::keys::Keys;
 use rsc_protocol::{HeartbeatEpoch, Status};
@@ -145,7 +147,7 @@ fn corrupt_metadata_is_reported_and_never_overwritten() {
             // After the first iteration, the restore is a rollback and starts a metadata
             // correction.
             let response = member.heartbeat(&coordinator, &orders()).await.unwrap();
-            assert!(matches!(response.status, Status::Ok | Status::RevokePending), "{field}: {response:?}");
+            assert_matches!(response.status, Status::Ok | Status::RevokePending, "{field}: {response:?}");
             let healthy = coordinator.queries().actor(&orders()).await.unwrap();
             assert_eq!(healthy.error_code, None, "a healthy load clears it: {field}");
         }

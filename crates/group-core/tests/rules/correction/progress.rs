@@ -1,5 +1,7 @@
 //! How a correction is stored, how members synchronise, and when it ends.
 
+use std::assert_matches;
+
 use crate::support::lost_writes::*;
 use crate::support::*;
 use rsc_group_core::{Command, WriteKind, load};
@@ -225,7 +227,7 @@ fn ends_on_tick() {
     fixture.now = at;
     fixture.tick();
     assert!(!is_correcting(&fixture));
-    assert!(matches!(fixture.last_write().unwrap().kind, WriteKind::Full { .. }));
+    assert_matches!(fixture.last_write().unwrap().kind, WriteKind::Full { .. });
 }
 
 #[test]
@@ -545,7 +547,7 @@ fn rejects_malformed_correction() {
     for odd in [json!("on"), json!([1]), json!(true), json!({"requestedAt": "yesterday"})] {
         edit_snapshot(&mut fixture, |snapshot| snapshot["metadataCorrection"] = odd);
         let rejected = load(&fixture.key, &fixture.fields, &fixture.settings).unwrap_err();
-        assert!(matches!(rejected, rsc_group_core::LoadError::Json { .. }), "{rejected}");
+        assert_matches!(rejected, rsc_group_core::LoadError::Json { .. }, "{rejected}");
     }
 }
 

@@ -1,5 +1,7 @@
 //! The fields of heartbeat responses, and when epochs and versions change.
 
+use std::assert_matches;
+
 use crate::support::*;
 use rsc_group_core::{Command, Group, Reply, Settings, WriteKind, response_without_group};
 use rsc_protocol::{HeartbeatEpoch, HeartbeatRequest, HeartbeatResponse, MetadataVersion, Status};
@@ -215,7 +217,7 @@ fn membership_change_bumps_epochs_and_version() {
         assert_ne!(after.metadata_token, before.metadata_token, "{what}: each version has a new token");
         assert_eq!(after.store_revision, before.store_revision + 1, "{what}");
         let write = fixture.last_write().unwrap();
-        assert!(matches!(write.kind, WriteKind::Full { revision, .. } if revision == after.store_revision));
+        assert_matches!(write.kind, WriteKind::Full { revision, .. } if revision == after.store_revision);
         assert!(write.history.is_some(), "{what} is observable");
     }
 }

@@ -1,5 +1,7 @@
 //! Joining, rejoining and leaving.
 
+use std::assert_matches;
+
 use crate::support::*;
 use rsc_group_core::{Reply, Settings, Termination};
 use rsc_protocol::admin::{GroupState, MemberState};
@@ -60,10 +62,7 @@ fn enforces_member_limit() {
     let rejected = |fixture: &mut Fixture, request: HeartbeatRequest| {
         let before = fixture.fields.clone();
         let replies = fixture.run(&[heartbeat(request)]);
-        assert!(
-            matches!(&replies[0], Reply::Rejected(error) if error.code() == ErrorCode::GroupMaxSizeReached),
-            "{replies:?}"
-        );
+        assert_matches!(&replies[0], Reply::Rejected(error) if error.code() == ErrorCode::GroupMaxSizeReached);
         assert_eq!(fixture.fields, before, "a rejected join has no effect");
     };
     let join = fixture.request("one-too-many");

@@ -1,5 +1,7 @@
 //! Expiry, pruning, routing leases and clock jumps.
 
+use std::assert_matches;
+
 use crate::support::*;
 use rsc_group_core::{Command, Settings, Termination, WriteKind, advertised_lease_ms};
 use rsc_protocol::admin::MemberState;
@@ -331,7 +333,7 @@ fn raises_routing_lease_immediately_and_lowers_it_in_two_steps() {
     assert_eq!(fixture.group().routing(90_000).routing_cache_ttl_ms, 30_000, "limited by the stored cap");
     fixture.settings.routing_cache_ttl_ms = 90_000;
     fixture.run(&[Command::Tick]);
-    assert!(matches!(fixture.last_write().unwrap().kind, WriteKind::Full { .. }));
+    assert_matches!(fixture.last_write().unwrap().kind, WriteKind::Full { .. });
     assert_eq!(fixture.group().routing(90_000).routing_cache_ttl_ms, 90_000);
     // A long-running instance uses 10 s, but the one using 90 s may still be running.
     fixture.settings.routing_cache_ttl_ms = 10_000;

@@ -1,5 +1,7 @@
 //! Metadata written by other implementations of the protocol, without our optional fields.
 
+use std::assert_matches;
+
 use crate::support::*;
 use rsc_group_core::{Command, Grant, RawFields, Termination, WriteKind};
 use rsc_protocol::admin::{GroupState, MemberState};
@@ -174,7 +176,7 @@ fn preserves_unknown_fields() {
     });
     for id in ["c", "d"] {
         Client::new(id, id).heartbeat(&mut fixture);
-        assert!(matches!(fixture.last_write().unwrap().kind, WriteKind::Full { .. }));
+        assert_matches!(fixture.last_write().unwrap().kind, WriteKind::Full { .. });
     }
     // They also survive a member's restart.
     Client::new("a", "a-2").heartbeat(&mut fixture);

@@ -1,5 +1,7 @@
 //! Entries of the group history.
 
+use std::assert_matches;
+
 use crate::support::lost_writes::*;
 use crate::support::*;
 use rsc_group_core::WriteKind;
@@ -9,10 +11,7 @@ use serde_json::{Value, json};
 fn last_entry(fixture: &Fixture) -> Option<(Vec<String>, Value)> {
     let write = fixture.last_write()?;
     let entry: Value = serde_json::from_str(write.history.as_ref()?).unwrap();
-    assert!(
-        matches!(write.kind, WriteKind::Full { .. }),
-        "history must accompany a metadata change: {entry}"
-    );
+    assert_matches!(write.kind, WriteKind::Full { .. }, "history must accompany a metadata change: {entry}");
     let transitions = entry["transitions"].as_array().unwrap().iter();
     Some((transitions.map(|row| row["type"].as_str().unwrap().to_owned()).collect(), entry))
 }

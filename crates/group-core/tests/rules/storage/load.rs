@@ -1,5 +1,7 @@
 //! Validation on load, and merging of lease fields.
 
+use std::assert_matches;
+
 use crate::support::lost_writes::{heartbeat_for, heartbeat_until};
 use crate::support::*;
 use proptest::prelude::*;
@@ -29,14 +31,14 @@ fn rejects_unsupported_schema() {
     for found in ["0", "5", "1.0", "", "one"] {
         let (mut fixture, _) = one_settled(2);
         set_field(&mut fixture.fields, "schemaVersion", found);
-        assert!(matches!(load_error(&fixture), LoadError::Schema { found: actual } if actual == found));
+        assert_matches!(load_error(&fixture), LoadError::Schema { found: actual } if actual == found);
     }
     let (mut fixture, _) = one_settled(2);
     edit_snapshot(&mut fixture, |snapshot| snapshot["schemaVersion"] = json!(5));
-    assert!(matches!(load_error(&fixture), LoadError::Schema { found } if found == "5"));
+    assert_matches!(load_error(&fixture), LoadError::Schema { found } if found == "5");
     // A newer schema is reported as such even if it does not parse.
     edit_snapshot(&mut fixture, |snapshot| snapshot["members"] = json!("elsewhere"));
-    assert!(matches!(load_error(&fixture), LoadError::Schema { found } if found == "5"));
+    assert_matches!(load_error(&fixture), LoadError::Schema { found } if found == "5");
 }
 
 #[test]
@@ -44,9 +46,9 @@ fn rejects_schemas_between_the_supported_ones() {
     for schema in 2..=3 {
         let (mut fixture, _) = one_settled(2);
         edit_snapshot(&mut fixture, |snapshot| snapshot["schemaVersion"] = json!(schema));
-        assert!(matches!(load_error(&fixture), LoadError::Schema { found } if found == schema.to_string()));
+        assert_matches!(load_error(&fixture), LoadError::Schema { found } if found == schema.to_string());
         set_field(&mut fixture.fields, "schemaVersion", schema);
-        assert!(matches!(load_error(&fixture), LoadError::Schema { found } if found == schema.to_string()));
+        assert_matches!(load_error(&fixture), LoadError::Schema { found } if found == schema.to_string());
         let snapshot_len = fixture.fields["aggregate"].len() as u64;
         assert_eq!(rsc_group_core::load_routing(&fixture.fields, snapshot_len), None);
     }
@@ -56,7 +58,7 @@ fn rejects_schemas_between_the_supported_ones() {
 fn rejects_current_schema_without_ordering() {
     let (mut fixture, _) = one_settled(2);
     edit_snapshot(&mut fixture, |snapshot| drop(snapshot["ordering"].take()));
-    assert!(matches!(load_error(&fixture), LoadError::MissingField("ordering")));
+    assert_matches!(load_error(&fixture), LoadError::MissingField("ordering"));
 }
 
 #[test]
@@ -71,9 +73,9 @@ fn rejects_unsupported_layout() {
     }
     let (mut fixture, _) = one_settled(2);
     set_field(&mut fixture.fields, "layoutVersion", 4);
-    assert!(matches!(load_error(&fixture), LoadError::StorageFormat { found: 4 }));
+    assert_matches!(load_error(&fixture), LoadError::StorageFormat { found: 4 });
     set_field(&mut fixture.fields, "layoutVersion", "two");
-    assert!(matches!(load_error(&fixture), LoadError::NotANumber("layoutVersion")));
+    assert_matches!(load_error(&fixture), LoadError::NotANumber("layoutVersion"));
 }
 
 #[test]
@@ -82,17 +84,15 @@ fn rejects_revision_mismatch() {
     let store_revision = fixture.group().store_revision;
     for revision in [store_revision - 1, store_revision + 1] {
         set_field(&mut fixture.fields, "revision", revision);
-        assert!(
-            matches!(load_error(&fixture), LoadError::RevisionMismatch { revision: field, store_revision: stored }
-            if (field, stored) == (revision, store_revision))
-        );
+        assert_matches!(load_error(&fixture), LoadError::RevisionMismatch { revision: field, store_revision: stored }
+            if (field, stored) == (revision, store_revision));
     }
     for broken in ["", "-1", "many"] {
         set_field(&mut fixture.fields, "revision", broken);
-        assert!(matches!(load_error(&fixture), LoadError::NotANumber("revision")), "{broken}");
+        assert_matches!(load_error(&fixture), LoadError::NotANumber("revision"), "{broken}");
     }
     fixture.fields.remove("revision");
-    assert!(matches!(load_error(&fixture), LoadError::MissingField("revision")));
+    assert_matches!(load_error(&fixture), LoadError::MissingField("revision"));
 }
 
 #[test]
@@ -102,13 +102,13 @@ fn rejects_malformed_snapshot() {
     for bytes in broken {
         let (mut fixture, _) = one_settled(2);
         fixture.fields.insert("aggregate".to_owned(), bytes.to_vec());
-        assert!(matches!(load_error(&fixture), LoadError::Json { .. }), "{bytes:?}");
+        assert_matches!(load_error(&fixture), LoadError::Json { .. }, "{bytes:?}");
     }
     let (mut fixture, _) = one_settled(2);
     fixture.fields.insert("aggregate".to_owned(), vec![0xff, 0xfe]);
-    assert!(matches!(load_error(&fixture), LoadError::NotUtf8 { field: "aggregate", .. }));
+    assert_matches!(load_error(&fixture), LoadError::NotUtf8 { field: "aggregate", .. });
     fixture.fields.remove("aggregate");
-    assert!(matches!(load_error(&fixture), LoadError::MissingField("aggregate")));
+    assert_matches!(load_error(&fixture), LoadError::MissingField("aggregate"));
 }
 
 #[test]
@@ -130,13 +130,13 @@ fn rejects_missing_or_mistyped_required_field() {
                     snapshot.as_object_mut().unwrap().remove(field).unwrap();
                 }
             });
-            assert!(matches!(load_error(&fixture), LoadError::Json { .. }), "{field}: {value:?}");
+            assert_matches!(load_error(&fixture), LoadError::Json { .. }, "{field}: {value:?}");
         }
     }
     for field in ["state", "memberEpoch"] {
         let (mut fixture, _) = one_settled(2);
         edit_snapshot(&mut fixture, |snapshot| snapshot["members"]["p"][field] = json!("INVALID"));
-        assert!(matches!(load_error(&fixture), LoadError::Json { .. }), "{field}");
+        assert_matches!(load_error(&fixture), LoadError::Json { .. }, "{field}");
     }
 }
 
@@ -144,7 +144,7 @@ fn rejects_missing_or_mistyped_required_field() {
 fn rejects_mismatched_member_id() {
     let (mut fixture, _) = one_settled(2);
     edit_snapshot(&mut fixture, |snapshot| snapshot["members"]["p"]["memberId"] = json!("q"));
-    assert!(matches!(load_error(&fixture), LoadError::MemberIdMismatch { .. }));
+    assert_matches!(load_error(&fixture), LoadError::MemberIdMismatch { .. });
 }
 
 #[test]
@@ -186,7 +186,7 @@ fn defaults_missing_version_fields() {
     fixture.fields.remove("liveRevision");
     assert_eq!(read_version(&fixture.fields).unwrap(), StoreVersion { revision, ..StoreVersion::default() });
     set_field(&mut fixture.fields, "liveRevision", "x");
-    assert!(matches!(load_error(&fixture), LoadError::NotANumber("liveRevision")));
+    assert_matches!(load_error(&fixture), LoadError::NotANumber("liveRevision"));
 }
 
 #[test]

@@ -1,5 +1,7 @@
 //! Deltas and the changelog. In addition, `Fixture::run` repeats every test with partial writes.
 
+use std::assert_matches;
+
 use crate::support::*;
 use rsc_group_core::{Command, LoadError, PartialWrites, RawFields, Settings, WriteKind, load};
 use serde_json::{Value, json};
@@ -73,7 +75,7 @@ fn six_shards_count_as_one_member() {
     let mut fixture = large();
     fixture.settings.partial_writes = PartialWrites::new(8 + 32 / 6);
     report(&mut fixture, "m3", FirstShard::Draining);
-    assert!(matches!(fixture.last_write().unwrap().kind, WriteKind::Partial { .. }));
+    assert_matches!(fixture.last_write().unwrap().kind, WriteKind::Partial { .. });
 }
 
 #[test]
@@ -81,11 +83,12 @@ fn small_group_writes_snapshot() {
     let mut fixture = large();
     fixture.settings.partial_writes = PartialWrites::new(14);
     report(&mut fixture, "m3", FirstShard::Draining);
-    assert!(matches!(fixture.last_write().unwrap().kind, WriteKind::Full { .. }));
+    assert_matches!(fixture.last_write().unwrap().kind, WriteKind::Full { .. });
     fixture.settings.partial_writes = PartialWrites::new(0);
     report(&mut fixture, "m3", FirstShard::Owned);
-    assert!(
-        matches!(fixture.last_write().unwrap().kind, WriteKind::Full { .. }),
+    assert_matches!(
+        fixture.last_write().unwrap().kind,
+        WriteKind::Full { .. },
         "partial writes are disabled"
     );
     assert_eq!(layout(&fixture), b"2");
@@ -160,23 +163,23 @@ fn rejects_inconsistent_delta() {
         rejected(|fields| edit(fields, "group", |it| drop(it["checksum"].take()))),
         rejected(|fields| edit(fields, "aggregate", |it| it["storeRevision"] = json!(2))),
     ] {
-        assert!(matches!(error, LoadError::DeltaChecksum), "{error}");
+        assert_matches!(error, LoadError::DeltaChecksum, "{error}");
     }
     for name in ["member:m1", "group"] {
         let error = rejected(|fields| drop(fields.insert(name.to_owned(), b"{".to_vec())));
-        assert!(matches!(&error, LoadError::Json { field, .. } if field == name), "{error}");
+        assert_matches!(&error, LoadError::Json { field, .. } if field == name, "{error}");
     }
     let error = rejected(|fields| edit(fields, "group", |it| it["consumerGroup"] = json!("x")));
-    assert!(matches!(error, LoadError::ForeignDelta), "{error}");
+    assert_matches!(error, LoadError::ForeignDelta, "{error}");
     let error = rejected(|fields| drop(fields.remove("group")));
-    assert!(matches!(error, LoadError::MissingField("group")), "{error}");
+    assert_matches!(error, LoadError::MissingField("group"), "{error}");
     let error = rejected(|fields| drop(fields.insert("revision".to_owned(), b"3".to_vec())));
-    assert!(matches!(error, LoadError::RevisionMismatch { .. }), "{error}");
+    assert_matches!(error, LoadError::RevisionMismatch { .. }, "{error}");
     let error = rejected(|fields| edit(fields, "member:m1", |it| it["member"]["memberId"] = json!("m2")));
-    assert!(matches!(error, LoadError::MemberIdMismatch { .. }), "{error}");
+    assert_matches!(error, LoadError::MemberIdMismatch { .. }, "{error}");
     // A reader that ignores the delta must also reject the hash.
     let error = rejected(|fields| drop(fields.insert("layoutVersion".to_owned(), b"2".to_vec())));
-    assert!(matches!(error, LoadError::RevisionMismatch { .. }), "{error}");
+    assert_matches!(error, LoadError::RevisionMismatch { .. }, "{error}");
 }
 
 #[test]

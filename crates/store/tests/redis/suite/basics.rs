@@ -1,5 +1,7 @@
 //! Lock-free reads, the group index, special characters in names, and provisioning.
 
+use std::assert_matches;
+
 use rsc_group_core::ShardSet;
 use rsc_protocol::GroupKey;
 use rsc_protocol::instance::StoreType;
@@ -11,7 +13,7 @@ use crate::support::{create_group, expect_applied, full_write, group, lock_and_l
 pub(crate) async fn read_takes_no_mutex(fixture: &Backend) {
     let group = group("orders");
     let found = fixture.store.read(&group).await.unwrap();
-    assert!(matches!(found, ReadResult::Missing { tombstone: None, .. }), "{found:?}");
+    assert_matches!(found, ReadResult::Missing { tombstone: None, .. });
     create_group(&*fixture.store, &group).await;
     let (holder, _) = lock_and_load(&*fixture.store, &group, None).await;
     let before = fixture.store.ping().await.unwrap();
@@ -24,12 +26,12 @@ pub(crate) async fn read_takes_no_mutex(fixture: &Backend) {
     fixture.store.unlock(&group, &holder).await.unwrap();
     fixture.store.read(&group).await.unwrap();
     assert_eq!(fixture.key_type(&fixture.keys.mutex(&group)), "none");
-    fixture.expire_in(&fixture.keys.metadata(&group), std::time::Duration::from_secs(600));
+    fixture.expire_in(&fixture.keys.metadata(&group), std::time::Duration::from_mins(10));
     let found = fixture.store.read(&group).await.unwrap();
-    assert!(matches!(found, ReadResult::Metadata { has_ttl: true, .. }), "{found:?}");
+    assert_matches!(found, ReadResult::Metadata { has_ttl: true, .. });
     fixture.put_string(&fixture.keys.metadata(&group), "no hash");
     let found = fixture.store.read(&group).await.unwrap();
-    assert!(matches!(&found, ReadResult::WrongType { found, .. } if found == "string"), "{found:?}");
+    assert_matches!(&found, ReadResult::WrongType { found, .. } if found == "string");
 }
 
 pub(crate) async fn index_updates_are_idempotent(fixture: &Backend) {

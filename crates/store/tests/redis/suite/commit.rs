@@ -1,5 +1,7 @@
 //! Loading and committing: version checks, written fields and conflicts.
 
+use std::assert_matches;
+
 use rsc_group_core::{Delta, StoreVersion, Write, WriteKind};
 use rsc_protocol::{LiveRevision, StoreRevision, Timestamp};
 use rsc_store::{Conflict, LockResult, WriteOutcome};
@@ -54,7 +56,7 @@ pub(crate) async fn defaults_missing_version_fields(fixture: &Backend) {
     let version =
         StoreVersion { revision: StoreRevision(7), live_revision: LiveRevision(0), write_id: String::new() };
     let (token, lock_result) = lock_and_load(&*fixture.store, &group, Some(&version)).await;
-    assert!(matches!(lock_result, LockResult::Unchanged { .. }), "{lock_result:?}");
+    assert_matches!(lock_result, LockResult::Unchanged { .. });
     let after =
         expect_applied(fixture.store.commit(&group, &token, &version, &lease_write(&[("m", "{}")])).await);
     assert_eq!((after.revision, after.live_revision), (StoreRevision(7), LiveRevision(1)));
@@ -115,7 +117,7 @@ pub(crate) async fn full_write_sets_all_fields_and_unlocks(fixture: &Backend) {
     assert_eq!(fixture.ttl_ms(&key), None);
 
     let (token, lock_result) = lock_and_load(&*fixture.store, &group, Some(&second)).await;
-    assert!(matches!(lock_result, LockResult::Unchanged { .. }), "{lock_result:?}");
+    assert_matches!(lock_result, LockResult::Unchanged { .. });
     let mut write = full_write("{\"storeRevision\":3}", 3);
     write.removed_leases = vec!["m1".into(), "never-was".into()];
     expect_applied(fixture.store.commit(&group, &token, &second, &write).await);
@@ -257,7 +259,7 @@ pub(crate) async fn does_not_recreate_missing_key(fixture: &Backend) {
         assert!(is_unlocked(&*fixture.store, &group).await);
     }
     let (_, lock_result) = lock_and_load(&*fixture.store, &group, Some(&version)).await;
-    assert!(matches!(lock_result, LockResult::Missing { tombstone: None, .. }), "{lock_result:?}");
+    assert_matches!(lock_result, LockResult::Missing { tombstone: None, .. });
 }
 
 pub(crate) async fn preserves_key_of_wrong_type(fixture: &Backend) {
@@ -269,10 +271,7 @@ pub(crate) async fn preserves_key_of_wrong_type(fixture: &Backend) {
     let outcome = fixture.store.commit(&group, &token, &version, &full_write("{}", 2)).await;
     assert_conflict(&outcome, Conflict::WrongType);
     let (token, lock_result) = lock_and_load(&*fixture.store, &group, Some(&version)).await;
-    assert!(
-        matches!(&lock_result, LockResult::WrongType { found, .. } if found == "string"),
-        "{lock_result:?}"
-    );
+    assert_matches!(&lock_result, LockResult::WrongType { found, .. } if found == "string");
     fixture.store.unlock(&group, &token).await.unwrap();
     let created = fixture.store.create(&group, &token, None, &full_write("{}", 1)).await;
     assert_conflict(&created, Conflict::WrongType);
@@ -285,17 +284,17 @@ pub(crate) async fn reports_and_removes_ttl(fixture: &Backend) {
     let mut version = create_group(&*fixture.store, &group).await;
     let key = fixture.keys.metadata(&group);
     for write in [full_write("{}", 2), lease_write(&[("m", "{}")])] {
-        fixture.expire_in(&key, std::time::Duration::from_secs(600));
+        fixture.expire_in(&key, std::time::Duration::from_mins(10));
         let (token, lock_result) = lock_and_load(&*fixture.store, &group, Some(&version)).await;
-        assert!(matches!(lock_result, LockResult::Unchanged { has_ttl: true, .. }), "{lock_result:?}");
+        assert_matches!(lock_result, LockResult::Unchanged { has_ttl: true, .. });
         fixture.store.unlock(&group, &token).await.unwrap();
         let (token, lock_result) = lock_and_load(&*fixture.store, &group, None).await;
-        assert!(matches!(lock_result, LockResult::Loaded { has_ttl: true, .. }), "{lock_result:?}");
+        assert_matches!(lock_result, LockResult::Loaded { has_ttl: true, .. });
         version = expect_applied(fixture.store.commit(&group, &token, &version, &write).await);
         assert_eq!(fixture.ttl_ms(&key), None);
     }
     let (_, lock_result) = lock_and_load(&*fixture.store, &group, None).await;
-    assert!(matches!(lock_result, LockResult::Loaded { has_ttl: false, .. }), "{lock_result:?}");
+    assert_matches!(lock_result, LockResult::Loaded { has_ttl: false, .. });
 }
 
 pub(crate) async fn commits_ten_thousand_leases(fixture: &Backend) {
@@ -352,7 +351,7 @@ pub(crate) async fn preserves_large_revisions(fixture: &Backend) {
         );
     }
     let (token, lock_result) = lock_and_load(&*fixture.store, &group, Some(&version)).await;
-    assert!(matches!(lock_result, LockResult::Unchanged { .. }), "{lock_result:?}");
+    assert_matches!(lock_result, LockResult::Unchanged { .. });
     expect_applied(fixture.store.commit(&group, &token, &version, &full_write("{}", big + 1)).await);
     assert_eq!(fixture.field(&key, "revision").as_deref(), Some("9007199254740994"));
     assert_eq!(fixture.field(&key, "liveRevision").as_deref(), Some("9007199254740994"));

@@ -1,5 +1,7 @@
 //! Creation, deletion, tombstones.
 
+use std::assert_matches;
+
 use rsc_group_core::{StoreVersion, Tombstone};
 use rsc_protocol::{Epoch, GroupKey, LiveRevision, MetadataVersion, StoreRevision, Timestamp};
 use rsc_store::{Conflict, LockResult, ReadResult, StoreError, WriteOutcome};
@@ -57,7 +59,7 @@ pub(crate) async fn create_keeps_the_mutex(fixture: &Backend) {
     assert!(fixture.store.extend_lock(&group, &creator).await.unwrap());
     fixture.store.unlock(&group, &creator).await.unwrap();
     let lock_result = fixture.store.lock_and_load(&group, &other, None, Some(&version)).await.unwrap();
-    assert!(matches!(lock_result, LockResult::Unchanged { has_ttl: false, .. }), "{lock_result:?}");
+    assert_matches!(lock_result, LockResult::Unchanged { has_ttl: false, .. });
 }
 
 pub(crate) async fn create_rejects_existing_group(fixture: &Backend) {
@@ -77,7 +79,7 @@ pub(crate) async fn create_rejects_existing_group(fixture: &Backend) {
 pub(crate) async fn create_respects_held_mutex(fixture: &Backend) {
     let group = group("orders");
     let (holder, lock_result) = lock_and_load(&*fixture.store, &group, None).await;
-    assert!(matches!(lock_result, LockResult::Missing { .. }), "{lock_result:?}");
+    assert_matches!(lock_result, LockResult::Missing { .. });
     let outcome = fixture.store.create(&group, &token(), None, &full_write("{}", 1)).await;
     assert_conflict(&outcome, Conflict::MutexLost);
     assert_eq!(fixture.key_type(&fixture.keys.metadata(&group)), "none");
@@ -141,7 +143,7 @@ pub(crate) async fn commit_removes_tombstone_of_restored_group(fixture: &Backend
 pub(crate) async fn create_rejects_lease_only_write(fixture: &Backend) {
     let group = group("orders");
     let outcome = fixture.store.create(&group, &token(), None, &lease_write(&[("m", "{}")])).await;
-    assert!(matches!(outcome, WriteOutcome::NotApplied(_)), "{outcome:?}");
+    assert_matches!(outcome, WriteOutcome::NotApplied(_));
     assert_eq!(fixture.key_type(&fixture.keys.metadata(&group)), "none");
     assert!(is_unlocked(&*fixture.store, &group).await);
 }
@@ -159,9 +161,9 @@ pub(crate) async fn invalid_tombstone_does_not_block_creation(fixture: &Backend)
     let key = fixture.keys.tombstone(&foreign);
     fixture.put_string(&key, "no hash");
     let (_, lock_result) = lock_and_load(&*fixture.store, &foreign, None).await;
-    assert!(matches!(lock_result, LockResult::Missing { tombstone: None, .. }), "{lock_result:?}");
+    assert_matches!(lock_result, LockResult::Missing { tombstone: None, .. });
     let found = fixture.store.read(&foreign).await.unwrap();
-    assert!(matches!(found, ReadResult::Missing { tombstone: None, .. }), "{found:?}");
+    assert_matches!(found, ReadResult::Missing { tombstone: None, .. });
     fixture.remove(&fixture.keys.mutex(&foreign));
     let version = create_group(&*fixture.store, &foreign).await;
     fixture.put_string(&key, "no hash");

@@ -1,5 +1,6 @@
 //! Group and stream mutexes.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use rsc_store::{Conflict, LockResult, StoreError, WriteOutcome};
@@ -26,7 +27,7 @@ pub(crate) async fn is_reentrant_for_same_token(fixture: &Backend) {
     let version = create_group(&*fixture.store, &group).await;
     let (token, _) = lock_and_load(&*fixture.store, &group, None).await;
     let again = fixture.store.lock_and_load(&group, &token, None, Some(&version)).await.unwrap();
-    assert!(matches!(again, LockResult::Unchanged { .. }), "{again:?}");
+    assert_matches!(again, LockResult::Unchanged { .. });
 }
 
 pub(crate) async fn takeover_requires_holder_token(fixture: &Backend) {
@@ -35,9 +36,9 @@ pub(crate) async fn takeover_requires_holder_token(fixture: &Backend) {
     let (earlier, _) = lock_and_load(&*fixture.store, &group, None).await;
     let (other, fresh) = (token(), token());
     let lock_result = fixture.store.lock_and_load(&group, &fresh, Some(&other), None).await.unwrap();
-    assert!(matches!(lock_result, LockResult::Busy { .. }), "{lock_result:?}");
+    assert_matches!(lock_result, LockResult::Busy { .. });
     let lock_result = fixture.store.lock_and_load(&group, &fresh, Some(&earlier), None).await.unwrap();
-    assert!(matches!(lock_result, LockResult::Loaded { .. }), "{lock_result:?}");
+    assert_matches!(lock_result, LockResult::Loaded { .. });
     assert!(fixture.store.extend_lock(&group, &fresh).await.unwrap());
 }
 
@@ -48,7 +49,7 @@ pub(crate) async fn takeover_fences_old_token(fixture: &Backend) {
     let fresh = token();
     fixture.store.lock_and_load(&group, &fresh, Some(&earlier), None).await.unwrap();
     let late = fixture.store.commit(&group, &earlier, &version, &full_write("{}", 2)).await;
-    assert!(matches!(late, WriteOutcome::Conflict(Conflict::MutexLost)), "{late:?}");
+    assert_matches!(late, WriteOutcome::Conflict(Conflict::MutexLost));
     expect_applied(fixture.store.commit(&group, &fresh, &version, &full_write("{}", 2)).await);
 }
 
@@ -65,7 +66,7 @@ pub(crate) async fn expires_after_ttl(fixture: &Backend) {
     })
     .await;
     let late = fixture.store.commit(&group, &first, &version, &full_write("{}", 2)).await;
-    assert!(matches!(late, WriteOutcome::Conflict(Conflict::MutexLost)), "{late:?}");
+    assert_matches!(late, WriteOutcome::Conflict(Conflict::MutexLost));
 }
 
 /// A mutex set by hand, or before Redis time jumped back, would otherwise block the group.
@@ -86,7 +87,7 @@ pub(crate) async fn caps_missing_or_excessive_ttl(fixture: &Backend) {
     try_lock().await;
     for key in [&of_group, &of_stream] {
         assert!(is_long(fixture.ttl_ms(key)), "a missing TTL is set");
-        fixture.expire_in(key, Duration::from_secs(3_600));
+        fixture.expire_in(key, Duration::from_hours(1));
     }
     try_lock().await;
     for key in [&of_group, &of_stream] {
@@ -105,7 +106,7 @@ pub(crate) async fn relocking_resets_ttl(fixture: &Backend) {
     let (first, _) = lock_and_load(&*fixture.store, &group, None).await;
     let key = fixture.keys.mutex(&group);
     // As after a backward jump of the clock.
-    fixture.expire_in(&key, Duration::from_secs(3_600));
+    fixture.expire_in(&key, Duration::from_hours(1));
     assert!(!is_unlocked(&*fixture.store, &group).await);
     assert!(fixture.ttl_ms(&key).is_some_and(|left| left <= 600_000), "a late deadline is capped");
     fixture.expire_in(&key, SHORT);
@@ -158,7 +159,7 @@ pub(crate) async fn reports_wrong_key_type(fixture: &Backend) {
     fixture.put_hash(&key, &[("a", b"b")]);
     let token = token();
     let assert_names_key = |error: &StoreError| {
-        assert!(matches!(error, StoreError::WrongType(_)), "{error:?}");
+        assert_matches!(error, StoreError::WrongType(_));
         assert!(error.to_string().contains(&key), "{error}");
     };
     assert_names_key(&fixture.store.lock_and_load(&group, &token, None, None).await.unwrap_err());

@@ -18,7 +18,7 @@ pub(crate) fn settings(url: String) -> RedisSettings {
     let mut settings = RedisSettings::new(url);
     settings.command_timeout = Duration::from_secs(20);
     settings.connection.connect_timeout = Duration::from_secs(20);
-    settings.mutex_ttl = Duration::from_secs(600);
+    settings.mutex_ttl = Duration::from_mins(10);
     settings.connection.connections = 1;
     settings
 }

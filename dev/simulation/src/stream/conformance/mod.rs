@@ -169,7 +169,7 @@ async fn model_and_scripts_agree_on_random_operations() {
     let mut settings = RedisSettings::new(redis.url());
     settings.command_timeout = Duration::from_secs(20);
     settings.connection.connect_timeout = Duration::from_secs(20);
-    settings.mutex_ttl = Duration::from_secs(600);
+    settings.mutex_ttl = Duration::from_mins(10);
     let store = RedisStore::new(&settings).unwrap();
     let connection = PlainConnection(Mutex::new(redis.blocking_connection()));
     for seed in 0..SEEDS {

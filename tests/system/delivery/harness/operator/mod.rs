@@ -34,7 +34,7 @@ const SLOW_HANDLERS: [&str; 4] = ["--concurrency", "8", "--handler-delay", "250m
 /// A new group may have to read the whole stream.
 const FAST_HANDLERS: [&str; 4] = ["--concurrency", "8", "--handler-delay", "30ms"];
 /// Longer than any run.
-const LONG_WINDOW: Duration = Duration::from_secs(24 * 3_600);
+const LONG_WINDOW: Duration = Duration::from_hours(24);
 const MAX_RECREATED_SHARDS: u32 = 6;
 /// Messages count as lost once none of them has been handled for this long.
 const MAX_STALL: Duration = Duration::from_secs(40);
