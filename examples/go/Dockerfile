@@ -2,7 +2,7 @@
 
 ARG GO_IMAGE=docker.io/library/golang:1.27
 # It must have the library's version.
-ARG RSC_IMAGE=redis-stream-coordinator:0.11.0
+ARG RSC_IMAGE=redis-stream-coordinator:0.12.0
 
 # hadolint ignore=DL3006
 FROM ${RSC_IMAGE} AS rsc

@@ -6,9 +6,9 @@ require (
 	github.com/jackc/pgx/v5 v5.14.1
 	github.com/prometheus/client_golang v1.25.0
 	go.opentelemetry.io/otel v1.48.0
-	rsc.invalid/rsc v0.11.0
-	rsc.invalid/rsc/rscotel v0.11.0
-	rsc.invalid/rsc/rscprom v0.11.0
+	rsc.invalid/rsc v0.12.0
+	rsc.invalid/rsc/rscotel v0.12.0
+	rsc.invalid/rsc/rscprom v0.12.0
 )
 
 require (

@@ -19,12 +19,12 @@
     <dependency>
       <groupId>dev.rsc</groupId>
       <artifactId>rsc-spring-boot-starter</artifactId>
-      <version>0.11.0</version>
+      <version>0.12.0</version>
     </dependency>
     <dependency>
       <groupId>dev.rsc</groupId>
       <artifactId>rsc-program</artifactId>
-      <version>0.11.0</version>
+      <version>0.12.0</version>
       <classifier>linux-x64</classifier>
     </dependency>
     <dependency>

@@ -6,7 +6,7 @@ require (
 	go.opentelemetry.io/otel v1.48.0
 	go.opentelemetry.io/otel/sdk v1.48.0
 	go.opentelemetry.io/otel/trace v1.48.0
-	rsc.invalid/rsc v0.11.0
+	rsc.invalid/rsc v0.12.0
 )
 
 require (

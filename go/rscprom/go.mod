@@ -7,7 +7,7 @@ require (
 	github.com/prometheus/client_model v0.6.3
 	github.com/prometheus/common v0.75.0
 	google.golang.org/protobuf v1.36.12
-	rsc.invalid/rsc v0.11.0
+	rsc.invalid/rsc v0.12.0
 )
 
 require (

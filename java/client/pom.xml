@@ -4,7 +4,7 @@
   <parent>
     <groupId>dev.rsc</groupId>
     <artifactId>rsc-parent</artifactId>
-    <version>0.11.0</version>
+    <version>0.12.0</version>
   </parent>
   <artifactId>rsc-client</artifactId>
   <description>The consumer, the producer and the test servers.</description>

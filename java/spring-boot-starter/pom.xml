@@ -4,7 +4,7 @@
   <parent>
     <groupId>dev.rsc</groupId>
     <artifactId>rsc-parent</artifactId>
-    <version>0.11.0</version>
+    <version>0.12.0</version>
   </parent>
   <artifactId>rsc-spring-boot-starter</artifactId>
   <description>Listeners and a template for Spring Boot 3.5 and 4.</description>

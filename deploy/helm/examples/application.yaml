@@ -54,7 +54,7 @@ spec:
               drop: [ALL]
       containers:
         - name: sidecar
-          image: redis-stream-coordinator:0.11.0
+          image: redis-stream-coordinator:0.12.0
           args:
             - sidecar
             - --group=billing

@@ -29,7 +29,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: relay
-          image: redis-stream-coordinator:0.11.0
+          image: redis-stream-coordinator:0.12.0
           args: [relay, order-events, --status-listen=0.0.0.0:9100]
           envFrom:
             # The relay's .env file from `rsc init`, with the CA files in /etc/rsc.

@@ -13,7 +13,7 @@ import (
 
 const (
 	// Version is that of the library. The child refuses any but its own.
-	Version = "0.11.0"
+	Version = "0.12.0"
 	// DefaultProgram is looked up on the PATH.
 	DefaultProgram = "rsc"
 )

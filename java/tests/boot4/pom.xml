@@ -4,7 +4,7 @@
   <parent>
     <groupId>dev.rsc</groupId>
     <artifactId>rsc-tests</artifactId>
-    <version>0.11.0</version>
+    <version>0.12.0</version>
   </parent>
   <artifactId>rsc-tests-boot4</artifactId>
   <description>Runs the starter's tests on Spring Boot 4.</description>

@@ -4,7 +4,7 @@ go 1.27
 
 require (
 	github.com/nats-io/nats.go v1.56.0
-	rsc.invalid/rsc v0.11.0
+	rsc.invalid/rsc v0.12.0
 )
 
 require (
