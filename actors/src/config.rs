@@ -12,7 +12,7 @@ pub(crate) const MAX_CONFLICT_RETRIES: u64 = 5;
 pub const MAX_UNKNOWN_OUTCOME_RETRIES: u64 = 3;
 
 /// 100 years: effectively unlimited, but safe to add to an `Instant`.
-const MAX_DURATION: Duration = Duration::from_hours(876_000);
+const MAX_DURATION: Duration = Duration::from_hours(100 * 365 * 24);
 
 /// Settings of one coordinator process; the same for every group.
 #[derive(Clone, Debug)]

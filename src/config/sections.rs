@@ -368,7 +368,7 @@ impl Default for SecurityConfig {
         SecurityConfig {
             users: Vec::new(),
             token_secret: None,
-            token_ttl: Duration::from_hours(168),
+            token_ttl: Duration::from_hours(7 * 24),
             authenticate_member_api: true,
             rate_limit: RateLimitConfig::default(),
             metrics_require_auth: true,

@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 use rsc_protocol::Timestamp;
 
 /// Upper bound on configured durations, so that adding one to an instant cannot overflow.
-pub(crate) const MAX_DURATION: Duration = Duration::from_hours(87_600);
+pub(crate) const MAX_DURATION: Duration = Duration::from_hours(10 * 365 * 24);
 
 /// Converts a time from the protocol.
 pub(crate) fn system_time(timestamp: Timestamp) -> SystemTime {

@@ -138,7 +138,7 @@ mod tests {
         assert_eq!(parse("1h 5M").unwrap_err().to_string(), expected);
         assert_eq!(optional(json!("1h 5M")).unwrap_err().to_string(), expected);
         assert_eq!(optional(json!("1h 5m")).unwrap(), Some(Duration::from_mins(65)));
-        assert_eq!(parse("5months"), Ok(Duration::from_mins(219_168)));
+        assert_eq!(parse("5months"), Ok(Duration::from_secs(5 * 2_630_016)));
         assert_eq!(optional(Value::Null).unwrap(), None);
     }
 }

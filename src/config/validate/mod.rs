@@ -15,7 +15,7 @@ use super::{Config, ConfigError};
 use crate::config::error::Origin;
 
 /// One year as `humantime` defines it (365.25 days). Longer values are assumed to be typos.
-const MAX_DURATION: Duration = Duration::from_hours(8_766);
+const MAX_DURATION: Duration = Duration::from_secs(31_557_600);
 
 /// A duration and the key that sets it.
 #[derive(Clone, Copy)]

@@ -396,7 +396,7 @@ fn log_line<'a>(sequence: u64, key: &'a [u8], outcome: &'a Result<Published, Pub
     }
 }
 
-const FAR_FUTURE: Duration = Duration::from_hours(87_600);
+const FAR_FUTURE: Duration = Duration::from_hours(10 * 365 * 24);
 
 /// Enforces `--rate`.
 struct RateLimiter {

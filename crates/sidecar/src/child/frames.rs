@@ -369,7 +369,7 @@ mod tests {
     fn takes_half_a_frame_for_the_end_of_the_parent() {
         let whole = publish_with_name(b"n");
         for length in 0..whole.len() {
-            assert_matches!(read(&whole[..length]), Ok(None), "{length}");
+            assert!(matches!(read(&whole[..length]), Ok(None)), "{length}");
         }
     }
 

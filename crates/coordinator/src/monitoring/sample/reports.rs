@@ -274,7 +274,7 @@ pub(crate) fn is_failing(row: &KeyReport) -> bool {
 
 /// Subtracts a reported duration. Any client can report any number, so it is limited to a year.
 fn time_before(now: Instant, milliseconds: u64) -> Instant {
-    const MAX_DURATION: Duration = Duration::from_hours(8_760);
+    const MAX_DURATION: Duration = Duration::from_hours(365 * 24);
     now.checked_sub(Duration::from_millis(milliseconds).min(MAX_DURATION)).unwrap_or(now)
 }
 
