@@ -1,7 +1,7 @@
 // The login page and the current session.
 
 import { h, button, errorLine, messageOf, replace } from "./dom.js";
-import { ApiError, get, hasToken, post, setToken } from "./api.js";
+import { get, hasToken, post, setToken } from "./api.js";
 import { textField } from "./fields.js";
 
 /** @returns {Promise<Api.SessionResponse>} */
@@ -18,9 +18,7 @@ export async function revokeToken() {
     await post("auth/logout", {}, { ignoreUnauthorized: true });
     return "";
   } catch (error) {
-    const isTooOld = error instanceof ApiError && error.code === "NOT_FOUND";
-    const cause = isTooOld ? "the coordinator is older than 0.11" : messageOf(error);
-    return `Revoking the token failed (${cause}). You are logged out in this tab, but a copy of the token may work until it expires.`;
+    return `Revoking the token failed (${messageOf(error)}). You are logged out in this tab, but a copy of the token may work until it expires.`;
   }
 }
 

@@ -203,10 +203,6 @@ impl Client {
             Err(Failure::Unavailable(reason) | Failure::OutcomeUnknown(reason)) => {
                 Err(CommandError::new(Exit::Unreachable, reason))
             }
-            Err(Failure::Rejected(error)) if error.code == Some(ErrorCode::NotFound) => {
-                let address = coordinator.address();
-                Err(CommandError::failed(format!("{address} is older than 0.11, and cannot revoke tokens")))
-            }
             Err(Failure::Rejected(error) | Failure::Unreadable(error)) => Err(error),
         }
     }
