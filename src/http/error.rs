@@ -27,7 +27,6 @@ pub(crate) struct ApiError {
     is_too_many_requests: bool,
     allow: Option<Box<str>>,
     retry_after: Option<u32>,
-    closes_connection: bool,
 }
 
 impl ApiError {
@@ -40,7 +39,6 @@ impl ApiError {
             is_too_many_requests: false,
             allow: None,
             retry_after: None,
-            closes_connection: false,
         }
     }
 
@@ -79,10 +77,6 @@ impl ApiError {
     /// Returns the code whose HTTP status the response has.
     fn code_of_status(&self) -> ErrorCode {
         if self.is_too_many_requests { ErrorCode::RateLimitExceeded } else { self.code }
-    }
-
-    pub(crate) fn closing_connection_if(self, closes_connection: bool) -> Self {
-        ApiError { closes_connection, ..self }
     }
 
     /// The message is logged but not sent to the client.
@@ -135,9 +129,6 @@ impl ResponseError for ApiError {
         if self.code == ErrorCode::Unauthorized {
             response.append_header((WWW_AUTHENTICATE, "Bearer realm=\"rsc\""));
             response.append_header((WWW_AUTHENTICATE, "Basic realm=\"rsc\", charset=\"UTF-8\""));
-        }
-        if self.closes_connection {
-            response.force_close();
         }
         if let Some(allow) = self.allow.as_deref() {
             response.insert_header((ALLOW, allow));

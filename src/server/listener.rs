@@ -1,5 +1,6 @@
 //! Accepts connections and runs HTTP/1.1 on them.
 
+use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -11,15 +12,16 @@ use actix_service::{Service, ServiceFactory, map_config};
 use actix_web::dev::AppConfig;
 use actix_web::web::Data;
 use anyhow::Context;
+use futures_util::FutureExt;
 use rsc_process::listener::{self, CLOSE_TIMEOUT};
 use rustix::process::{Resource, getrlimit};
 use socket2::Socket;
-use tokio::net::TcpStream;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::Mutex;
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::accept_queue::AcceptQueue;
 use super::metered_stream::{MeteredStream, Transport};
 use super::{bootstrap, tls};
 use crate::auth::Connection;
@@ -29,6 +31,13 @@ use crate::services::connections::{ConnectionTable, WatchedSocket};
 
 /// File descriptors that are kept for Redis connections and files, up to a quarter of the limit.
 const RESERVED_DESCRIPTORS: u64 = 512;
+/// How many connections a worker accepts before its other tasks get a turn.
+///
+/// With more, new connections would delay the open ones. With fewer, a flood on the open ones would keep
+/// new ones out.
+const BATCH_SIZE: usize = 16;
+/// The pause after the process has run out of descriptors or memory.
+const ERROR_DELAY: Duration = Duration::from_millis(100);
 
 /// The running HTTP server. Dropping it stops the worker threads.
 ///
@@ -76,8 +85,9 @@ pub(super) fn listen(
     let failed = || format!("server.listen: cannot listen on {requested}");
     let socket = listener::bind(requested, limit_unsent_data).with_context(failed)?;
     let address = socket.local_addr().with_context(failed)?;
-    let overload = Arc::clone(state.coordinator.overload());
-    let queue = Arc::new(AcceptQueue::new(socket, overload).with_context(failed)?);
+    socket.set_nonblocking(true).with_context(failed)?;
+    // The lock is fair, so connections are spread over the workers.
+    let socket = Arc::new(Mutex::new(TcpListener::from_std(socket).with_context(failed)?));
     let tls_config = certificate.map(tls::Certificate::server_config).transpose()?;
     let worker = Worker {
         state,
@@ -86,9 +96,8 @@ pub(super) fn listen(
         stopping: CancellationToken::new(),
         tasks: TaskTracker::new(),
     };
-    let threads = (0..bootstrap::http_workers(config)).map(|_| worker.start(Arc::clone(&queue))).collect();
+    let threads = (0..bootstrap::http_workers(config)).map(|_| worker.start(Arc::clone(&socket))).collect();
     let Worker { connections, stopping, tasks, .. } = worker;
-    tasks.spawn(stopping.clone().run_until_cancelled_owned(async move { queue.limit_queue().await }));
     Ok(Listener { address, connections, stopping, tasks, threads })
 }
 
@@ -116,6 +125,22 @@ fn limit_unsent_data(_socket: &Socket) -> std::io::Result<()> {
     Ok(())
 }
 
+/// Waits for a connection, and returns it with some of those that are queued behind it.
+async fn accept_batch(listener: &TcpListener) -> Vec<(TcpStream, SocketAddr)> {
+    let first = loop {
+        match listener.accept().await {
+            Ok(connection) => break connection,
+            Err(error) if error.kind() == ErrorKind::ConnectionAborted => {}
+            Err(error) => {
+                tracing::error!(%error, "cannot accept a connection");
+                tokio::time::sleep(ERROR_DELAY).await;
+            }
+        }
+    };
+    let queued = std::iter::from_fn(|| listener.accept().now_or_never()?.ok());
+    std::iter::once(first).chain(queued).take(BATCH_SIZE).collect()
+}
+
 /// The state that each HTTP worker thread needs to serve connections.
 #[derive(Clone)]
 struct Worker {
@@ -127,8 +152,8 @@ struct Worker {
 }
 
 impl Worker {
-    /// Starts a thread that serves connections from `queue`.
-    fn start(&self, queue: Arc<AcceptQueue>) -> Arbiter {
+    /// Starts a thread that serves connections from `listener`.
+    fn start(&self, listener: Arc<Mutex<TcpListener>>) -> Arbiter {
         let worker = self.clone();
         let running = self.tasks.token();
         let thread = Arbiter::new();
@@ -137,18 +162,19 @@ impl Worker {
                 let _running = running;
                 let stopping = worker.stopping.clone();
                 let _stop_all_on_failure = stopping.drop_guard_ref();
-                stopping.run_until_cancelled(worker.accept(queue)).await;
+                stopping.run_until_cancelled(worker.accept(listener)).await;
             });
         });
         thread
     }
 
     /// Starts a task for each connection. Returns only if the application cannot be built.
-    async fn accept(self, queue: Arc<AcceptQueue>) {
+    async fn accept(self, listener: Arc<Mutex<TcpListener>>) {
         let Ok(http) = self.http_service().await else { return };
         let shared = Rc::new((self, http));
         loop {
-            for (socket, peer) in queue.next_batch().await {
+            let batch = accept_batch(&*listener.lock().await).await;
+            for (socket, peer) in batch {
                 let shared = Rc::clone(&shared);
                 let running = shared.0.tasks.token();
                 actix_rt::spawn(async move {

@@ -1,6 +1,5 @@
 //! Startup and graceful shutdown of `rsc serve` (protocol: "Shutdown").
 
-mod accept_queue;
 pub(crate) mod bootstrap;
 pub(crate) mod deployment;
 mod listener;

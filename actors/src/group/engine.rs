@@ -52,7 +52,6 @@ fn context(env: Env<'_>, state: &ActorState, now: Timestamp) -> Context {
         may_expire: state.grace.may_expire(local_now),
         may_grant: state.grace.may_grant(local_now),
         replicas_in_sync: state.replication != Replication::Lagging,
-        is_overloaded: env.host.is_overloaded(),
         metadata_token: env.host.new_metadata_token(),
         // The routing cache TTL is fixed at startup.
         routing_ttl_age_ms: millis(local_now - env.host.started()).unsigned_abs(),

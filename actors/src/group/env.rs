@@ -49,9 +49,6 @@ pub trait Host {
     /// a quarter of `lease` counts.
     fn last_pause(&self, worker: usize, lease: Duration) -> Option<Instant>;
 
-    /// Returns whether the process has more requests than CPU time (protocol: "Overload").
-    fn is_overloaded(&self) -> bool;
-
     /// Returns whether long polls are shortened to reach their phase, which only saves CPU time.
     fn aligns_long_polls(&self) -> bool;
 
@@ -98,10 +95,6 @@ impl Host for Shared {
         // for which an overloaded process has no time.
         let paused = self.runtime.watchdog.last_pause(worker, lease, Instant::now());
         paused.max(self.runtime.overload.unreachable_at())
-    }
-
-    fn is_overloaded(&self) -> bool {
-        self.runtime.overload.is_overloaded()
     }
 
     fn aligns_long_polls(&self) -> bool {

@@ -110,14 +110,6 @@ impl Settings {
         settings
     }
 
-    /// Returns the lease of a member that has lost its usual one during an overload (protocol: "Overload").
-    ///
-    /// With a shorter one, the first members would renew before the last have joined again. A longer one
-    /// would delay the takeover from a hung member by minutes.
-    pub(crate) fn extended_lease_ms(&self) -> u64 {
-        self.member_lease_ttl_ms.saturating_mul(4)
-    }
-
     /// Returns the upper limit on a long poll's `waitMs`.
     #[must_use]
     pub fn max_wait_ms(&self) -> u64 {

@@ -17,7 +17,7 @@ pub const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// On Linux, the kernel closes a connection whose peer accepts no data for this long.
 pub const PEER_TIMEOUT: Duration = Duration::from_secs(15);
 /// The most connections that the kernel queues for a server.
-pub const BACKLOG: i32 = 2_048;
+const BACKLOG: i32 = 2_048;
 
 /// Listens on `address`. `configure` adds socket options, which the connections inherit.
 ///

@@ -1,5 +1,7 @@
 //! The heartbeat request, response and statuses (protocol: "Heartbeats").
 
+use std::time::Duration;
+
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
@@ -10,6 +12,8 @@ use crate::replicas::ReplicatedMaster;
 use crate::time::Timestamp;
 use crate::{Epoch, FencingToken, HeartbeatEpoch, MetadataVersion};
 
+/// How long a client waits for the response to a heartbeat by default, beyond its `waitMs`.
+pub const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum length of `requestId`, in characters.
 pub const MAX_REQUEST_ID_CHARACTERS: usize = 128;
 /// Maximum shard index. Other implementations store it in a signed 32-bit integer.

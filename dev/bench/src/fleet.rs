@@ -50,7 +50,9 @@ struct Counters {
     shed: AtomicU64,
     failed: AtomicU64,
     lost_leases: AtomicU64,
-    /// The members that have a lease and a shard, no handoff in progress, and their usual interval.
+    /// The members that have a lease and a shard, and no handoff in progress.
+    owners: AtomicU64,
+    /// The owners that have their usual interval.
     settled: AtomicU64,
 }
 
@@ -101,19 +103,32 @@ impl Fleet {
         }
     }
 
-    /// Returns whether every member has a lease and its shard.
-    pub(crate) fn is_settled(&self) -> bool {
-        self.counters.settled.load(Relaxed) == self.members.len() as u64
+    /// Waits until every member has a lease and its shard.
+    pub(crate) async fn wait_for_owners(&self) -> Result<()> {
+        self.wait_until_all(&self.counters.owners).await
     }
 
-    /// Waits until every member has a lease and its shard.
+    /// Waits until every member also has its usual interval.
     pub(crate) async fn settle(&self) -> Result<()> {
+        self.wait_until_all(&self.counters.settled).await
+    }
+
+    async fn wait_until_all(&self, counter: &AtomicU64) -> Result<()> {
         let started = Instant::now();
-        while !self.is_settled() {
+        while counter.load(Relaxed) < self.members.len() as u64 {
             ensure!(started.elapsed() < SETTLE_TIMEOUT, "the members have not settled: {:?}", self.counts());
             sleep(Duration::from_millis(100)).await;
         }
         Ok(())
+    }
+}
+
+/// Adds a member to `counter`, or removes it, if `should_count` differs from `is_counted`.
+fn update_count(counter: &AtomicU64, is_counted: &mut bool, should_count: bool) {
+    match (std::mem::replace(is_counted, should_count), should_count) {
+        (false, true) => drop(counter.fetch_add(1, Relaxed)),
+        (true, false) => drop(counter.fetch_sub(1, Relaxed)),
+        _ => {}
     }
 }
 
@@ -130,6 +145,8 @@ impl Member {
     async fn run(mut self, mut state: ConsumerState) {
         let origin = Instant::now();
         let mut events = vec![Event::Tick];
+        let mut is_owner = false;
+        let mut is_slowed_down = false;
         let mut is_settled = false;
         loop {
             let now = origin.elapsed();
@@ -137,15 +154,14 @@ impl Member {
                 self.counters.lost_leases.fetch_add(1, Relaxed);
             }
             let mut request = None;
-            let mut is_unsettled = !is_settled;
+            let mut has_shard = is_owner;
             while let Some(event) = events.pop() {
                 if let Event::Response(response) = &event {
                     let assignment = &response.assignment;
-                    is_unsettled = assignment.assigned_shards.len() != 1
-                        || !assignment.pending_shards.is_empty()
-                        || !assignment.revoking_shards.is_empty()
-                        // The coordinator is still slowing its members down.
-                        || response.max_wait_ms == 0;
+                    has_shard = assignment.assigned_shards.len() == 1
+                        && assignment.pending_shards.is_empty()
+                        && assignment.revoking_shards.is_empty();
+                    is_slowed_down = response.max_wait_ms == 0;
                 }
                 for action in state.handle(now, event) {
                     match action {
@@ -155,11 +171,8 @@ impl Member {
                     }
                 }
             }
-            match (std::mem::replace(&mut is_settled, !is_unsettled && state.may_read(now)), is_settled) {
-                (false, true) => drop(self.counters.settled.fetch_add(1, Relaxed)),
-                (true, false) => drop(self.counters.settled.fetch_sub(1, Relaxed)),
-                _ => {}
-            }
+            update_count(&self.counters.owners, &mut is_owner, has_shard && state.may_read(now));
+            update_count(&self.counters.settled, &mut is_settled, is_owner && !is_slowed_down);
             let Some(wakeup) = state.next_wakeup() else { return };
             events.push(match request {
                 Some(request) => self.send(&request, origin + wakeup).await,

@@ -2,7 +2,7 @@
 
 use actix_web::web::Data;
 use actix_web::{HttpRequest, HttpResponse};
-use rsc_protocol::{ErrorCode, HeartbeatEpoch, HeartbeatRequest};
+use rsc_protocol::{ErrorCode, HeartbeatRequest};
 
 use crate::http::error::ApiError;
 use crate::http::extract::body::JsonBody;
@@ -29,13 +29,11 @@ pub(crate) async fn heartbeat(
             connection.cancel_if_client_goes().await;
         }
     }
-    let is_join = request.member_epoch == HeartbeatEpoch::JOIN;
     let reply = state.coordinator.heartbeat(&path.group, &path.member_id, request).await;
     let reply = reply.map_err(|error| match error.code {
         ErrorCode::CoordinatorOverloaded => {
             let interval = state.coordinator.heartbeat_interval(&path.group);
-            // A member without a lease can wait among the new connections, where it costs nothing.
-            ApiError::from(error).too_many_requests(interval).closing_connection_if(is_join)
+            ApiError::from(error).too_many_requests(interval)
         }
         _ => ApiError::from(error),
     })?;

@@ -4,51 +4,27 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use rsc_protocol::HeartbeatResponse;
+use rsc_protocol::heartbeat::HEARTBEAT_TIMEOUT;
 use tokio::time::Instant;
 
 use super::load::Load;
 use super::pacing::Pacing;
-use super::queue::{INTERVAL, Queue, TARGET};
+use super::queue::Queue;
 use super::shares::Shares;
+use super::tuning::{
+    MAX_INTERVAL, MEMORY, NEAR_CAPACITY_WAIT, RECOVERY_TIME, REPORT_INTERVAL, TARGET_WAIT, TOLERATED_WAIT,
+};
 use crate::runtime::time::millis;
-
-/// How long members' intervals take to return to normal after a queue last stood.
-///
-/// Slowing members down empties the queue, so an empty queue does not show that the cause is gone. If it
-/// is not, a faster return would overshoot, because members learn their interval only when they next send.
-pub(super) const RECOVERY_TIME: Duration = Duration::from_mins(1);
-/// A longer wait shows that the threads have little time to spare, and halts the recovery for a second.
-///
-/// A standing queue would show that too late: by then, members have been asked for several seconds of
-/// heartbeats that cannot be served.
-const NEAR_CAPACITY_WAIT: Duration = Duration::from_millis(30);
-/// The longest interval, as a part of the member's lease. With the defaults, a timeout and a retry fit
-/// after it. A shorter one would need more than half of the usual CPU time while long polls end.
-const MAX_INTERVAL: f64 = 0.8;
-/// The longest wait at which every request of a client is admitted.
-///
-/// A refused member returns sooner than one that was served, so refusing helps only to prevent timeouts.
-/// A heartbeat waits to be read, applied and answered, and its client gives up after 2 s.
-const TOLERATED_WAIT: Duration = Duration::from_millis(600);
-/// How long one excessive wait holds back the work that can wait: queries and new connections.
-///
-/// Under a CPU limit, short and long waits alternate, so the latest says little.
-const DELAY_MEMORY: Duration = Duration::from_secs(1);
-/// A client gives up on a heartbeat that waits this long.
-const CLIENT_TIMEOUT: Duration = Duration::from_secs(2);
-/// That members cannot get through is reported this often, because every group logs each report.
-const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Decides which requests are served.
 #[derive(Debug)]
 pub(super) struct Admission {
     queues: Vec<Queue>,
     overloaded_until: Option<Instant>,
-    /// The last wait above the target, and when it ended.
-    last_delay: Option<(Duration, Instant)>,
+    /// When the last wait above the target ended.
+    delayed_at: Option<Instant>,
     near_capacity_at: Option<Instant>,
     unreachable_at: Option<Instant>,
-    last_join: Option<Instant>,
     /// By the hash of a member: until when its lease can do without another renewal.
     renewed: HashMap<u64, Instant>,
     renewed_pruned_at: Instant,
@@ -62,10 +38,9 @@ impl Admission {
         Admission {
             queues: Vec::new(),
             overloaded_until: None,
-            last_delay: None,
+            delayed_at: None,
             near_capacity_at: None,
             unreachable_at: None,
-            last_join: None,
             renewed: HashMap::new(),
             renewed_pruned_at: now,
             load: Load::new(now),
@@ -86,25 +61,18 @@ impl Admission {
         if queue.is_standing() && (self.is_overloaded(now) || self.load.is_worth_reducing(now)) {
             self.overloaded_until = Some(now + RECOVERY_TIME);
         }
-        if wait > TARGET {
-            self.last_delay = Some((wait, now));
+        if wait > TARGET_WAIT {
+            self.delayed_at = Some(now);
         }
-        if wait > CLIENT_TIMEOUT && self.is_overloaded(now) {
+        if wait > HEARTBEAT_TIMEOUT && self.is_overloaded(now) {
             self.report_unreachable(now);
         }
         if wait > NEAR_CAPACITY_WAIT {
             // A pause that all threads report counts once.
-            let since_last = self.near_capacity_at.replace(now).map_or(DELAY_MEMORY, |at| now - at);
+            let since_last = self.near_capacity_at.replace(now).map_or(MEMORY, |at| now - at);
             if let Some(until) = self.overloaded_until.as_mut().filter(|until| now < **until) {
-                *until = (*until + since_last.min(DELAY_MEMORY)).min(now + RECOVERY_TIME);
+                *until = (*until + since_last.min(MEMORY)).min(now + RECOVERY_TIME);
             }
-        }
-    }
-
-    /// Connections that queue up show an overload, but no delay: holding them back would then never end.
-    pub(super) fn record_backlog(&mut self, duration: Duration, now: Instant) {
-        if duration > TARGET + INTERVAL {
-            self.overloaded_until = Some(now + RECOVERY_TIME);
         }
     }
 
@@ -114,23 +82,6 @@ impl Admission {
 
     fn excessive_wait(&self, now: Instant) -> Option<Duration> {
         self.queues.iter().filter_map(|queue| queue.excessive_wait(now)).max()
-    }
-
-    /// Returns the last wait above the target, if it is recent and the process is overloaded.
-    pub(super) fn delay(&self, now: Instant) -> Option<Duration> {
-        let (wait, ended) = self.last_delay?;
-        (now < ended + DELAY_MEMORY && self.is_overloaded(now)).then_some(wait)
-    }
-
-    /// Returns how long to wait before accepting more connections.
-    ///
-    /// Accepting is cheap, and the joins that follow are not. Without a pause, new connections would take
-    /// the time that is needed to answer the last ones. Members that still have a lease must not wait.
-    pub(super) fn hold_back_connections(&mut self, now: Instant) -> Option<Duration> {
-        self.last_join.filter(|at| now < *at + DELAY_MEMORY)?;
-        let delay = self.delay(now)?;
-        self.report_unreachable(now);
-        Some(delay.min(TOLERATED_WAIT))
     }
 
     fn report_unreachable(&mut self, now: Instant) {
@@ -143,10 +94,6 @@ impl Admission {
         self.unreachable_at
     }
 
-    pub(super) fn record_join(&mut self, now: Instant) {
-        self.last_join = Some(now);
-    }
-
     /// Returns whether a member's heartbeat was answered so recently that the next one can be refused.
     ///
     /// A later refusal would put its lease at risk, and its quick retries would cost more than the renewal.
@@ -157,7 +104,7 @@ impl Admission {
     /// Records that a member's lease was renewed. It can wait for a quarter of that, which is less than its
     /// interval after a standing queue.
     pub(super) fn record_renewal(&mut self, member: u64, lease: Duration, now: Instant) {
-        if now >= self.renewed_pruned_at + DELAY_MEMORY {
+        if now >= self.renewed_pruned_at + MEMORY {
             self.renewed = self.renewed.drain().filter(|(_, until)| now < *until).collect();
             self.renewed_pruned_at = now;
         }
@@ -169,7 +116,8 @@ impl Admission {
     /// Counts a query, and returns whether it is served. All queries are shed before any other request is.
     pub(super) fn admits_query(&mut self, now: Instant) -> bool {
         self.load.count_request(now);
-        self.delay(now).is_none()
+        let is_delayed = self.delayed_at.is_some_and(|at| now < at + MEMORY);
+        !(is_delayed && self.is_overloaded(now))
     }
 
     /// Counts a request of `flow`, and returns the chance with which it is admitted.

@@ -3,14 +3,9 @@
 //! A coordinator with ten members is late on a busy laptop too. Slowing them down would save no time,
 //! and would delay every handoff for a minute.
 
-use std::time::Duration;
-
 use tokio::time::Instant;
 
-/// Requests are counted in windows of the default heartbeat interval.
-const WINDOW: Duration = Duration::from_secs(3);
-/// Fewer requests in two windows take less than a hundredth of a core.
-pub(super) const MIN_REQUESTS: u32 = 500;
+use super::tuning::{LOAD_WINDOW, MIN_REQUESTS};
 
 /// The number of recent requests.
 #[derive(Debug)]
@@ -37,8 +32,8 @@ impl Load {
 
     fn advance(&mut self, now: Instant) {
         let elapsed = now.saturating_duration_since(self.window_start);
-        if elapsed >= WINDOW {
-            let previous = if elapsed < WINDOW * 2 { self.current } else { 0 };
+        if elapsed >= LOAD_WINDOW {
+            let previous = if elapsed < LOAD_WINDOW * 2 { self.current } else { 0 };
             *self = Load { window_start: now, current: 0, previous };
         }
     }

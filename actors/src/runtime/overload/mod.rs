@@ -9,6 +9,7 @@
 //! - `load` tells whether fewer requests would help.
 //! - `pacing` spreads the heartbeats of the members that are slowed down.
 //! - `shares` divides what is admitted among the groups.
+//! - `tuning` has the numbers.
 
 mod admission;
 mod load;
@@ -17,6 +18,7 @@ mod queue;
 mod shares;
 #[cfg(test)]
 mod tests;
+mod tuning;
 
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
@@ -25,13 +27,11 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use rsc_protocol::{GroupKey, HeartbeatResponse};
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep_until, timeout};
 
 use self::admission::Admission;
+use self::tuning::PROBE_INTERVAL;
 use crate::metrics;
-
-/// How often the queue of a thread is measured.
-const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Requests that have one share of an overloaded coordinator, as each group's renewals do.
 #[derive(Clone, Copy, Debug, Hash)]
@@ -62,19 +62,10 @@ impl Overload {
 
     /// Records that work has just waited for `wait` in the queue of a thread.
     pub fn record_wait(&self, queue: usize, wait: Duration) {
-        self.record(wait, |admission, now| admission.record_wait(queue, wait, now));
-    }
-
-    /// Records that the kernel's queue of new connections has not been empty for `duration`.
-    pub fn record_backlog(&self, duration: Duration) {
-        self.record(duration, |admission, now| admission.record_backlog(duration, now));
-    }
-
-    fn record(&self, wait: Duration, update: impl FnOnce(&mut Admission, Instant)) {
         let now = Instant::now();
         let mut admission = self.admission.lock();
         let was_overloaded = admission.is_overloaded(now);
-        update(&mut admission, now);
+        admission.record_wait(queue, wait, now);
         let has_started = !was_overloaded && admission.is_overloaded(now);
         drop(admission);
         if has_started {
@@ -88,14 +79,6 @@ impl Overload {
         self.admission.lock().is_overloaded(Instant::now())
     }
 
-    /// Lets the threads catch up, before more connections are taken from a queue that is not empty.
-    pub async fn hold_back_connections(&self) {
-        let pause = self.admission.lock().hold_back_connections(Instant::now());
-        if let Some(pause) = pause {
-            sleep(pause).await;
-        }
-    }
-
     /// Returns when members last could not get through, to within five seconds.
     pub(crate) fn unreachable_at(&self) -> Option<Instant> {
         self.admission.lock().unreachable_at()
@@ -104,13 +87,8 @@ impl Overload {
     /// Returns whether to serve a request of `flow`. The caller must refuse it otherwise.
     pub fn admits(&self, flow: Flow<'_>) -> bool {
         let id = self.flow_hasher.hash_one(flow);
-        let now = Instant::now();
-        let mut admission = self.admission.lock();
-        let is_admitted = rand::random::<f64>() < admission.chance_of_admission(id, now);
-        if is_admitted && matches!(flow, Flow::Joins(_)) {
-            admission.record_join(now);
-        }
-        drop(admission);
+        let chance = self.admission.lock().chance_of_admission(id, Instant::now());
+        let is_admitted = rand::random::<f64>() < chance;
         if !is_admitted {
             metrics::shed(match flow {
                 Flow::Joins(_) => "join",

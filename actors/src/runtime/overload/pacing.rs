@@ -4,18 +4,13 @@
 //! again. Each is therefore sent to the emptiest time that its interval allows.
 
 use std::collections::BTreeMap;
+use std::f64::consts::GOLDEN_RATIO;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Heartbeats are counted in slots of this length.
-const SLOT: Duration = Duration::from_millis(500);
-/// A slot is filled in steps of this many. They return at the same instant, and share a transaction.
-const STEP: u32 = 32;
-/// Limits the search if a group's lease is very long.
-const MAX_CHOICES: u32 = 16;
-const GOLDEN_FRACTION: f64 = 0.618;
+use super::tuning::{MAX_SLOTS, MEMBERS_PER_STEP, SLOT};
 
 /// The heartbeats that members have been asked for.
 #[derive(Debug)]
@@ -40,9 +35,9 @@ impl Pacing {
         }
         let longest = *intervals.end();
         let last_slot = slot_of(received + longest);
-        let choices = (0..MAX_CHOICES).filter_map(|slots_earlier| {
+        let choices = (0..MAX_SLOTS).filter_map(|slots_earlier| {
             let slot = last_slot.checked_sub(slots_earlier)?;
-            let step = self.expected.get(&slot).map_or(0, |count| count / STEP);
+            let step = self.expected.get(&slot).map_or(0, |count| count / MEMBERS_PER_STEP);
             let interval = instant_of(slot, step).checked_sub(received)?;
             intervals.contains(&interval).then_some((step, interval))
         });
@@ -59,5 +54,5 @@ fn slot_of(since_origin: Duration) -> u32 {
 /// Returns when the members of a step return, as the time since the origin.
 fn instant_of(slot: u32, step: u32) -> Duration {
     // Multiples of the golden ratio spread any number of steps evenly over the slot.
-    SLOT * slot + SLOT.mul_f64((f64::from(step) * GOLDEN_FRACTION).fract())
+    SLOT * slot + SLOT.mul_f64((f64::from(step) * GOLDEN_RATIO).fract())
 }

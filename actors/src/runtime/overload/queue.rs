@@ -7,12 +7,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// The wait that a queue may have for good.
-///
-/// A container's CPU limit stops the process for up to 100 ms at a time, which must not count.
-pub(super) const TARGET: Duration = Duration::from_millis(200);
-/// How long all waits must exceed the target. Clients would time out during a longer one.
-pub(super) const INTERVAL: Duration = Duration::from_millis(500);
+use super::tuning::{STANDING_TIME, TARGET_WAIT};
 
 /// The queue of one thread.
 #[derive(Clone, Copy, Debug, Default)]
@@ -26,13 +21,13 @@ pub(super) enum Queue {
 impl Queue {
     /// Records that work has waited for `wait`, until `now`.
     pub(super) fn record(&mut self, wait: Duration, now: Instant) {
-        if wait <= TARGET {
+        if wait <= TARGET_WAIT {
             *self = Queue::Short;
             return;
         }
         let since = match *self {
             // This work was queued soon after the last had run, so the thread was hardly idle between them.
-            Queue::Long { since, measured_at, .. } if now <= measured_at + wait + TARGET => since,
+            Queue::Long { since, measured_at, .. } if now <= measured_at + wait + TARGET_WAIT => since,
             Queue::Long { .. } | Queue::Short => now,
         };
         *self = Queue::Long { since, measured_at: now, wait };
@@ -40,13 +35,13 @@ impl Queue {
 
     /// Returns whether the queue was standing when it was last measured.
     pub(super) fn is_standing(self) -> bool {
-        matches!(self, Queue::Long { since, measured_at, .. } if measured_at >= since + INTERVAL)
+        matches!(self, Queue::Long { since, measured_at, .. } if measured_at >= since + STANDING_TIME)
     }
 
     /// Returns the wait if it exceeds the target, and was measured within the last interval.
     pub(super) fn excessive_wait(self, now: Instant) -> Option<Duration> {
         match self {
-            Queue::Long { measured_at, wait, .. } if now < measured_at + INTERVAL => Some(wait),
+            Queue::Long { measured_at, wait, .. } if now < measured_at + STANDING_TIME => Some(wait),
             Queue::Long { .. } | Queue::Short => None,
         }
     }

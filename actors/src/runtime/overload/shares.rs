@@ -8,12 +8,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// A request counts half as much after this time.
-const HALF_LIFE: Duration = Duration::from_secs(1);
-/// Computing the share visits every flow.
-const UPDATE_INTERVAL: Duration = Duration::from_millis(200);
-/// A flow below this is forgotten, so the table holds at most the flows of three seconds' requests.
-const MIN_DEMAND: f64 = 0.125;
+use super::tuning::{MEMORY, MIN_DEMAND, TARGET_WAIT};
 
 /// The recent demand of each flow.
 #[derive(Debug, Default)]
@@ -28,7 +23,8 @@ impl Shares {
     /// Counts a request of `flow`. Returns its chance of admission, if `fraction` of all are admitted.
     pub(super) fn request(&mut self, flow: u64, fraction: f64, now: Instant) -> f64 {
         let fair_share = match self.fair_share {
-            Some((fair_share, at)) if now < at + UPDATE_INTERVAL => fair_share,
+            // Computing the share visits every flow, and the queue changes little in that time.
+            Some((fair_share, at)) if now < at + TARGET_WAIT => fair_share,
             _ => self.update(fraction, now),
         };
         let demand = self.demands.entry(flow).or_default();
@@ -38,7 +34,7 @@ impl Shares {
 
     fn update(&mut self, fraction: f64, now: Instant) -> f64 {
         let elapsed = self.fair_share.map_or(Duration::ZERO, |(_, at)| now.saturating_duration_since(at));
-        let decay = 0.5_f64.powf(elapsed.div_duration_f64(HALF_LIFE));
+        let decay = 0.5_f64.powf(elapsed.div_duration_f64(MEMORY));
         self.demands.retain(|_, demand| {
             *demand *= decay;
             *demand >= MIN_DEMAND

@@ -6,8 +6,8 @@ use std::time::Duration;
 use rsc_protocol::HeartbeatResponse;
 use tokio::time::Instant;
 
-use super::admission::{Admission, RECOVERY_TIME};
-use super::load::MIN_REQUESTS;
+use super::admission::Admission;
+use super::tuning::{MIN_REQUESTS, RECOVERY_TIME};
 
 const fn ms(millis: u64) -> Duration {
     Duration::from_millis(millis)
@@ -52,14 +52,14 @@ fn queries_are_shed_while_a_queue_is_long_and_the_overload_ends_by_itself() {
     let start = Instant::now();
     let mut admission = admission(2, start);
     for at in (0..=500).step_by(100) {
-        assert!(admission.delay(start + ms(at)).is_none());
+        assert!(admission.admits_query(start + ms(at)));
         admission.record_wait(0, ms(0), start + ms(at));
         admission.record_wait(1, ms(201), start + ms(at));
     }
     let detected = start + ms(500);
-    assert!(admission.delay(detected).is_some());
+    assert!(!admission.admits_query(detected));
     // The thread has had no more work, so nothing has measured its queue again.
-    assert!(admission.delay(detected + ms(1_000)).is_none());
+    assert!(admission.admits_query(detected + ms(1_000)));
     assert!(admission.is_overloaded(detected + RECOVERY_TIME - ms(1)));
     assert!(!admission.is_overloaded(detected + RECOVERY_TIME));
 }
@@ -154,7 +154,7 @@ fn a_slowed_member_keeps_time_for_retries_and_returns_to_its_pace() {
         (response.heartbeat_interval_ms, response.max_wait_ms)
     };
     assert_eq!(slowed(response(3_000, 10_000), ms(0)), (8_000, 0));
-    assert_eq!(slowed(response(3_000, 40_000), ms(0)), (32_000, 0), "an extended lease");
+    assert_eq!(slowed(response(3_000, 40_000), ms(0)), (32_000, 0), "a longer lease");
     assert_eq!(slowed(response(3_000, 10_000), RECOVERY_TIME / 2), (5_500, 0));
     assert_eq!(slowed(response(3_000, 10_000), RECOVERY_TIME), (3_000, 3_000));
     assert_eq!(slowed(response(9_000, 10_000), ms(0)), (9_000, 0), "never faster than configured");
@@ -175,25 +175,6 @@ fn members_return_evenly_and_in_batches() {
     let returns = Vec::from_iter(members_by_return.keys().copied());
     assert_eq!(Vec::from_iter(members_by_return.into_values()), [32; 12], "{returns:?}");
     assert!(returns.windows(2).all(|pair| (190..=500).contains(&(pair[1] - pair[0]))), "{returns:?}");
-}
-
-#[test]
-fn connections_are_held_back_only_while_threads_are_late() {
-    let now = Instant::now();
-    let mut admission = overloaded_at(now);
-    assert_eq!(admission.hold_back_connections(now), None, "only members with a lease are connecting");
-    admission.record_join(now);
-    assert_eq!(admission.hold_back_connections(now), Some(ms(300)));
-    assert_eq!(admission.unreachable_at(), Some(now));
-
-    // The pause has let connections queue up, which must not prolong it.
-    let later = now + RECOVERY_TIME;
-    admission.record_backlog(ms(700), later);
-    assert!(!admission.is_overloaded(later));
-    admission.record_backlog(ms(701), later);
-    assert!(admission.is_overloaded(later));
-    admission.record_join(later);
-    assert_eq!(admission.hold_back_connections(later), None);
 }
 
 #[test]

@@ -222,7 +222,7 @@ impl StoredGroup<'_> {
         for member in group.members.values_mut().filter(|member| !member.is_live()) {
             member.clear_ownership();
         }
-        group.update_rebalance_deadlines(updated_at, false, settings);
+        group.update_rebalance_deadlines(updated_at, false);
         // A correction without a start time cannot have started after the last write.
         if let Some(correction) = &mut group.metadata_correction
             && correction.requested_at == Timestamp::default()

@@ -86,8 +86,6 @@ pub struct Context {
     pub may_grant: bool,
     /// False while replicas lag. Suspends grants, and the rebalance for a new member.
     pub replicas_in_sync: bool,
-    /// Whether the instance has too little CPU time. A member that loses its lease then gets a longer one.
-    pub is_overloaded: bool,
     /// A fresh random token, used if the metadata version changes.
     pub metadata_token: String,
     /// How long this instance has used its current routing lease setting, in milliseconds.

@@ -221,7 +221,6 @@ pub fn restore(loaded: Loaded, now: Timestamp, observed_metadata_version: Metada
         may_grant: false,
         replicas_in_sync: false,
         metadata_token: String::new(),
-        is_overloaded: false,
         routing_ttl_age_ms: 0,
         idle_until: None,
     };

@@ -195,13 +195,8 @@ pub(crate) fn handle_live_member_join(txn: &mut GroupTxn<'_>, request: &Heartbea
 ///
 /// The response extends the client's lease, so the stored lease is renewed too.
 fn handle_duplicate_join(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) -> Outcome {
-    if let Some(member) = txn.member(&request.member_id)
-        && !mutant!(DuplicateJoinSkipsRenewal)
-    {
-        // A standby never reports a shard, so its join after a lost lease looks like a duplicate.
-        let needs_more = member.has_heartbeat || member.has_extended_lease(&txn.context.settings);
-        let ttl = issue_lease(txn, member.instance_id.is_some(), needs_more);
-        store_lease(txn, &request.member_id, ttl);
+    if !mutant!(DuplicateJoinSkipsRenewal) {
+        renew_lease(txn, &request.member_id);
     }
     if let Some(member) = txn.touch(&request.member_id) {
         member.lease.sequence = member.lease.sequence.max(effective_sequence(request));
@@ -270,9 +265,7 @@ fn admit(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) {
     let epoch = if has_target { txn.next_epoch_with_same_targets() } else { txn.change_membership() };
     let now = txn.now;
     let settings = &txn.context.settings;
-    let has_lost_lease = former.as_ref().is_some_and(|member| has_lost_lease(member, request));
-    let has_instance_id = request.instance_id.is_some();
-    let ttl = issue_lease(txn, has_instance_id, has_lost_lease);
+    let ttl = issue_lease(txn, request.instance_id.is_some());
     let join_metadata_version = txn.group.metadata_version;
     if let Some(former) = &mut former {
         txn.returning.insert(request.member_id.clone(), std::mem::take(&mut former.former_target));
@@ -302,7 +295,7 @@ fn admit(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) {
         current: ShardSet::new(),
         granted: BTreeMap::new(),
         revoking: BTreeMap::new(),
-        rebalance_timeout_ms: settings.rebalance_timeout_ms.max(usual_lease_ms(txn, has_instance_id)),
+        rebalance_timeout_ms: settings.rebalance_timeout_ms.max(ttl),
         requested_rebalance_timeout_ms: None,
         rebalance_deadline_at: None,
         unconfirmed: None,
@@ -329,12 +322,6 @@ fn admit(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) {
     record_requested_timeout(txn, request);
     // A member without shards is trivially synchronised.
     correction::acknowledge(txn, &request.member_id);
-}
-
-/// Returns whether the member's own process joins again, because its lease has run out.
-fn has_lost_lease(member: &Member, join: &HeartbeatRequest) -> bool {
-    let has_run_out = member.is_live() || member.termination == Some(Termination::LeaseExpired);
-    has_run_out && member.instance_id == join.instance_id
 }
 
 /// Drops a member's oldest incarnations, down to the limits on their number.
@@ -368,25 +355,18 @@ pub(crate) fn busy_workers(request: &HeartbeatRequest) -> u32 {
     capacity.runtime_max_concurrency.saturating_sub(capacity.available_concurrency)
 }
 
-/// Returns the duration of a lease that is not extended, in milliseconds (protocol: "Group timing").
+/// Returns the duration of a lease, in milliseconds (protocol: "Group timing").
 ///
 /// A client without an `instanceId` may ignore `assignmentLeaseMs` and keep reading for the
 /// coordinator's lease, so it never gets a shorter one.
-fn usual_lease_ms(txn: &GroupTxn<'_>, has_instance_id: bool) -> u64 {
+fn lease_ms_for(txn: &GroupTxn<'_>, has_instance_id: bool) -> u64 {
     let own = txn.context.settings.member_lease_ttl_ms;
     if has_instance_id { own } else { own.max(txn.defaults.member_lease_ttl_ms) }
 }
 
-/// Returns the duration of a new lease, in milliseconds.
-///
-/// An overloaded instance extends the lease of a member that `needs_more` time (protocol: "Overload"). Like
-/// Chubby (section 3), it can then ask for fewer heartbeats than the usual lease allows.
-fn issue_lease(txn: &mut GroupTxn<'_>, has_instance_id: bool, needs_more: bool) -> u64 {
-    let ttl = if needs_more && has_instance_id && txn.context.is_overloaded {
-        txn.context.settings.extended_lease_ms()
-    } else {
-        usual_lease_ms(txn, has_instance_id)
-    };
+/// Returns the duration of a new lease in milliseconds, and records it if it is the group's longest.
+fn issue_lease(txn: &mut GroupTxn<'_>, has_instance_id: bool) -> u64 {
+    let ttl = lease_ms_for(txn, has_instance_id);
     if ttl > txn.context.settings.member_lease_ttl_ms {
         longest_lease::raise(txn, ttl);
     }
@@ -396,12 +376,7 @@ fn issue_lease(txn: &mut GroupTxn<'_>, has_instance_id: bool, needs_more: bool) 
 /// Renews the member's lease, never shortening it.
 pub(crate) fn renew_lease(txn: &mut GroupTxn<'_>, id: &str) {
     let Some(member) = txn.member(id) else { return };
-    let ttl =
-        issue_lease(txn, member.instance_id.is_some(), member.has_extended_lease(&txn.context.settings));
-    store_lease(txn, id, ttl);
-}
-
-fn store_lease(txn: &mut GroupTxn<'_>, id: &str, ttl: u64) {
+    let ttl = issue_lease(txn, member.instance_id.is_some());
     let now = txn.now;
     if let Some(member) = txn.touch(id) {
         member.lease.last_heartbeat_at = now;
@@ -421,7 +396,7 @@ fn record_requested_timeout(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) 
     }
     let settings = txn.defaults.with_controls(&txn.group.controls);
     let timeout_ms = settings.member_rebalance_timeout_ms(&txn.group.controls, requested_ms);
-    let lease_ms = usual_lease_ms(txn, request.instance_id.is_some());
+    let lease_ms = lease_ms_for(txn, request.instance_id.is_some());
     if let Some(member) = txn.change(&request.member_id) {
         member.requested_rebalance_timeout_ms = requested_ms;
         member.rebalance_timeout_ms = timeout_ms.max(lease_ms);

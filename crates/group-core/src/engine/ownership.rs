@@ -213,12 +213,11 @@ fn accept(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest, report: Report) {
 fn restart_rebalance_timeout(txn: &mut GroupTxn<'_>, id: &str, released: &ShardSet) {
     let target = txn.group.target(id);
     let now = txn.now;
-    let settings = &txn.context.settings;
     if let Some(member) = txn.touch(id)
         && member.requested_rebalance_timeout_ms.is_some()
         && !released.minus(&target).is_empty()
     {
-        member.update_rebalance_deadline(Some(&target), now, true, settings);
+        member.update_rebalance_deadline(Some(&target), now, true);
     }
 }
 

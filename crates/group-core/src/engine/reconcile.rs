@@ -279,17 +279,12 @@ pub(crate) fn update_members(txn: &mut GroupTxn<'_>) {
     if txn.only_touched_members_changed() {
         for id in &txn.touched {
             if let Some(member) = txn.group.members.get_mut(id) {
-                member.update_rebalance_deadline(
-                    txn.group.targets.get(id),
-                    txn.now,
-                    false,
-                    &txn.context.settings,
-                );
+                member.update_rebalance_deadline(txn.group.targets.get(id), txn.now, false);
             }
         }
     } else {
         let restart = mutant!(TargetResetsRebalanceDeadline) && txn.membership_changed;
-        txn.group.update_rebalance_deadlines(txn.now, restart, &txn.context.settings);
+        txn.group.update_rebalance_deadlines(txn.now, restart);
         txn.group.clear_confirmed_grants();
     }
 }

@@ -144,9 +144,9 @@ impl Group {
     /// Sets a deadline for each member that must release shards, and clears the others.
     ///
     /// An existing deadline is kept when the target changes. Only a mutant passes `restart`.
-    pub(crate) fn update_rebalance_deadlines(&mut self, now: Timestamp, restart: bool, settings: &Settings) {
+    pub(crate) fn update_rebalance_deadlines(&mut self, now: Timestamp, restart: bool) {
         for (_, member, target) in with_targets(self.members.iter_mut(), &self.targets) {
-            member.update_rebalance_deadline(target, now, restart, settings);
+            member.update_rebalance_deadline(target, now, restart);
         }
     }
 }

@@ -245,25 +245,17 @@ impl Member {
         millis(self.rebalance_timeout_ms.max(self.lease.member_lease_ttl_ms))
     }
 
-    /// Returns whether the member's last lease was extended because of an overload.
-    pub(crate) fn has_extended_lease(&self, settings: &Settings) -> bool {
-        self.lease.member_lease_ttl_ms == settings.extended_lease_ms()
-    }
-
     pub(crate) fn update_rebalance_deadline(
         &mut self,
         target: Option<&ShardSet>,
         now: Timestamp,
         restart: bool,
-        settings: &Settings,
     ) {
         let must_release = self.is_live() && self.owns_beyond_target(target);
         if !must_release {
             self.rebalance_deadline_at = None;
         } else if self.rebalance_deadline_at.is_none() || restart {
-            // The member's timeout counts from its next heartbeat, which an extended lease delays.
-            let delay_ms = if self.has_extended_lease(settings) { self.lease.member_lease_ttl_ms } else { 0 };
-            self.rebalance_deadline_at = Some(now.plus(millis(delay_ms)).plus(self.timeout_ms()));
+            self.rebalance_deadline_at = Some(now.plus(self.timeout_ms()));
         }
     }
 

@@ -75,8 +75,7 @@ spec:
             httpGet: { scheme: HTTPS, port: https, path: /livez }
             periodSeconds: 10
             timeoutSeconds: 5
-            # A sudden, severe overload can keep new connections out for over a minute. A restart would
-            # start that again.
+            # An overload delays probes too. A restart would only move the load to the next coordinator.
             failureThreshold: 12
           # Keeps answering heartbeats until every node has stopped sending connections here.
           lifecycle:

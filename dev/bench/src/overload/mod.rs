@@ -37,7 +37,7 @@ pub(crate) enum Case {
     Half,
     /// It gets a quarter.
     Quarter,
-    /// It gets a twentieth, which is too little even for extended leases.
+    /// It gets a twentieth.
     Twentieth,
     /// One of two coordinators gets half.
     HalfOfOne,
@@ -51,7 +51,7 @@ pub(crate) fn run(rsc: &Path, consumer: &Path, cases: &[Case], duration: Duratio
     println!("The rate per CPU second and the peak memory are relative to the healthy coordinator.\n");
     println!(
         "| case | answered | shed | failed | lost leases | of consumers | late probes | failures end | \
-         per CPU second | memory | settled after |"
+         per CPU second | memory | owners after |"
     );
     println!("| --- | ---: | ---: | ---: | ---: | ---: | ---: | ---: | ---: | ---: | ---: |");
     for &case in if cases.is_empty() { Case::value_variants() } else { cases } {
@@ -99,7 +99,8 @@ async fn measure(rsc: &Path, consumer: &Path, case: Case, duration: Duration) ->
     let overloaded = overloaded?;
     drop((throttle, flood));
     let ended = Instant::now();
-    fleet.settle().await?;
+    fleet.wait_for_owners().await?;
+    let recovery = ended.elapsed();
 
     let Counts { answered, shed, failed, lost_leases } = overloaded.counts;
     let lost_shards = consumers.lost_shards()?;
@@ -111,16 +112,15 @@ async fn measure(rsc: &Path, consumer: &Path, case: Case, duration: Duration) ->
         |ratio: f64| if case == Case::Flood { String::new() } else { format!("{:.0}%", ratio * 100.0) };
     println!(
         "| {name} | {answered} | {shed} | {failed} | {lost_leases} | {lost_shards} | \
-         {late_probes} of {probes} | {} s | {} | {} | {:.1?} |",
+         {late_probes} of {probes} | {} s | {} | {} | {recovery:.1?} |",
         last_failure.as_secs(),
         relative(efficiency),
-        relative(memory),
-        ended.elapsed()
+        relative(memory)
     );
     if case == Case::Quarter {
-        targets::at_least("heartbeats per CPU second at a quarter", efficiency, 0.5);
         targets::at_most("memory at a quarter", memory, 2.0, "times the usual");
     }
+    targets::within(&format!("{name}: every shard has an owner"), recovery, Duration::from_mins(1));
     let has_kept_leases = lost_leases == 0 && lost_shards == 0;
     ensure!(has_kept_leases || matches!(case, Case::Quarter | Case::Twentieth), "{name}: leases were lost");
     Ok(())

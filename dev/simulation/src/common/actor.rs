@@ -101,8 +101,7 @@ impl<J> Actor<J> {
             ..CoordinatorSettings::new(&name)
         };
         let lease = Duration::from_millis(timing.core.member_lease_ttl_ms);
-        let overload_length = timing.has_overloads.then_some(2 * timing.longest_lease);
-        let host = SimHost::new(name, now, overload_length, rng.fork());
+        let host = SimHost::new(name, now, rng.fork());
         let inner = ManualActor::new(host, settings, key.clone());
         Self { inner, requests: Vec::new(), last_decision: None, wait: 0, wakeup: None, lease }
     }

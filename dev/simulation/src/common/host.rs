@@ -89,23 +89,14 @@ pub(crate) struct SimHost {
     /// The instant that stands for simulated time 0. Only differences to it matter.
     origin: Instant,
     started_at: i64,
-    /// From its start, the host is overloaded for this long, healthy for as long, and so on.
-    overload_length: Option<i64>,
     rng: Mutex<Rng>,
     exchange: Mutex<Exchange>,
 }
 
 impl SimHost {
-    pub(crate) fn new(name: String, now: i64, overload_length: Option<i64>, rng: Rng) -> Self {
+    pub(crate) fn new(name: String, now: i64, rng: Rng) -> Self {
         let exchange = Mutex::new(Exchange { now, ..Exchange::default() });
-        Self {
-            name,
-            origin: Instant::now(),
-            started_at: now,
-            overload_length,
-            rng: Mutex::new(rng),
-            exchange,
-        }
+        Self { name, origin: Instant::now(), started_at: now, rng: Mutex::new(rng), exchange }
     }
 
     pub(crate) fn exchange(&self) -> MutexGuard<'_, Exchange> {
@@ -152,11 +143,6 @@ impl Host for SimHost {
     /// The phases come from the standard hash, which can change with Rust. A seed must keep its schedule.
     fn aligns_long_polls(&self) -> bool {
         false
-    }
-
-    fn is_overloaded(&self) -> bool {
-        let uptime = self.exchange().now - self.started_at;
-        self.overload_length.is_some_and(|length| (uptime / length) % 2 == 0)
     }
 
     fn now(&self) -> Instant {

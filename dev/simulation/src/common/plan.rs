@@ -104,8 +104,6 @@ pub struct Timing {
     pub lease: i64,
     /// The lease of some coordinators. Equal to `lease` unless the run mixes lease settings.
     pub longest_lease: i64,
-    /// Whether overloads cause the longest lease, and no coordinator's setting.
-    pub has_overloads: bool,
     /// Rebalance timeout.
     pub rebalance: i64,
     /// Mutex TTL.
@@ -139,7 +137,6 @@ impl Timing {
             heartbeat,
             lease,
             longest_lease: lease,
-            has_overloads: false,
             rebalance,
             mutex_ttl: lease / 3,
             acquire_timeout: lease / 8,

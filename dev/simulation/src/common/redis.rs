@@ -192,7 +192,6 @@ impl Redis {
             may_grant: true,
             replicas_in_sync: true,
             metadata_token: "provisioned".to_owned(),
-            is_overloaded: false,
             routing_ttl_age_ms: 0,
             idle_until: None,
         };

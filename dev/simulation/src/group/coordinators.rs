@@ -57,7 +57,7 @@ impl World {
         }
         self.generations += 1;
         let mut timing = self.timing.clone();
-        if self.rng.chance(0.5) && !timing.has_overloads {
+        if self.rng.chance(0.5) {
             timing.core.member_lease_ttl_ms = timing.longest_lease.unsigned_abs();
         }
         self.log(|_| format!("coordinator {index} starts, lease {}", timing.core.member_lease_ttl_ms));

@@ -309,7 +309,6 @@ mod tests {
             may_grant: true,
             replicas_in_sync: true,
             metadata_token: "token".to_owned(),
-            is_overloaded: false,
             routing_ttl_age_ms: 0,
             idle_until: None,
         };

@@ -92,10 +92,7 @@ impl World {
         let mut timing = Timing::random(&mut rng);
         timing.configure_partial_writes(plan.seed);
         if plan.faults.rollback() && rng.chance(0.25) {
-            let factor = rng.between(2, 4);
-            timing.mix_leases(factor);
-            // An overload extends a lease to four times its length.
-            timing.has_overloads = factor == 4 && plan.seed % 3 != 2;
+            timing.mix_leases(rng.between(2, 4));
         }
         let loses_writes = plan.faults.rollback() && rng.chance(0.75);
         let damages_leases = plan.faults.rollback() && rng.chance(0.25);

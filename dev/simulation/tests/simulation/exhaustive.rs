@@ -134,7 +134,6 @@ impl World {
             may_grant: true,
             replicas_in_sync: true,
             metadata_token: format!("t{}", state.writes),
-            is_overloaded: false,
             routing_ttl_age_ms: 0,
             idle_until: None,
         };

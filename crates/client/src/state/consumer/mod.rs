@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use rsc_consumer_core::{ASSUMED_LEASE, Watermarks};
 use rsc_protocol::backoff::{Backoff, Jitter};
+use rsc_protocol::heartbeat::HEARTBEAT_TIMEOUT;
 use rsc_protocol::ordering::KeyWatermark;
 use rsc_protocol::{
     AssignedShard, CapacityReport, HeartbeatEpoch, HeartbeatRequest, HeartbeatResponse, MetadataVersion,
@@ -63,7 +64,7 @@ impl Default for Settings {
     fn default() -> Self {
         Settings {
             heartbeat_interval: Duration::from_secs(3),
-            request_timeout: Duration::from_secs(2),
+            request_timeout: HEARTBEAT_TIMEOUT,
             retry_backoff: Duration::from_millis(500),
             assumed_lease: ASSUMED_LEASE,
             max_wait: Duration::MAX,

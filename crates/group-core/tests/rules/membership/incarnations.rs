@@ -1,7 +1,7 @@
 //! Joins for a member that is already live: duplicates, restarts and second processes.
 
 use crate::support::*;
-use rsc_group_core::HoldCause;
+use rsc_group_core::{Context, HoldCause, LongPolls, ParkedHeartbeat, decide_with_long_polls, load};
 use rsc_protocol::admin::MemberState;
 use rsc_protocol::{HeartbeatEpoch, HeartbeatRequest, MetadataVersion, Status};
 
@@ -262,4 +262,30 @@ fn join_after_expiry_supersedes_old_instance() {
         Status::InvalidRequest,
         "two processes, one id"
     );
+}
+
+#[test]
+fn rejoin_during_suspended_expiry_does_not_visit_the_other_members() {
+    let mut fixture = Fixture::new(10);
+    let mut clients: Vec<Client> = (0..10).map(|number| Client::new(&format!("m{number}"), "i")).collect();
+    settle(&mut fixture, &mut Vec::from_iter(&mut clients));
+    let mut returning = clients.remove(0);
+    let shards = returning.owned.clone();
+    fixture.may_expire = false;
+    fixture.advance(LEASE);
+    let mut polls = LongPolls::default();
+    for client in &mut clients {
+        let request = HeartbeatRequest { wait_ms: Some(600), ..client.request(&mut fixture) };
+        let response = fixture.send(request.clone());
+        polls.insert(ParkedHeartbeat::try_park(&fixture.group(), &request, &response).unwrap());
+    }
+    polls.mark_checked(&fixture.group());
+
+    returning.check_lease(fixture.now);
+    let join = [heartbeat(returning.request(&mut fixture))];
+    let loaded = load(&fixture.key, &fixture.fields, &fixture.settings).unwrap();
+    let context = Context { idle_until: loaded.group.idle_until(&fixture.settings), ..fixture.context() };
+    let decision = decide_with_long_polls(&loaded, loaded.group.clone(), &join, &polls, &context);
+    assert_eq!(decision.stats.long_polls_checked, 0);
+    assert_eq!(Vec::from_iter(decision.group.members[&returning.id].ownership().iter()), shards);
 }

@@ -61,6 +61,19 @@ fn unused_longer_lease_is_forgotten_after_retention() {
     assert_eq!(correction_length(&mut fixture, &mut p).unsigned_abs(), SHORT_LEASE);
 }
 
+/// An overloaded coordinator of 0.11 issues such a lease.
+#[test]
+fn renewal_with_the_usual_lease_does_not_shorten_a_longer_one() {
+    let (mut fixture, mut p) = one_settled(1);
+    with_long_lease(&mut fixture, |fixture| drop(p.heartbeat(fixture)));
+    let long_lease_end = fixture.now.plus(LONG_LEASE);
+    fixture.advance(3 * LEASE - 1_000);
+
+    assert_eq!(p.heartbeat(&mut fixture).assignment_lease_ms, 13_500);
+    assert_eq!(p.owned, [0]);
+    assert_eq!(lease_end(&fixture, &p.id), long_lease_end);
+}
+
 #[test]
 fn longer_lease_is_kept_while_in_use() {
     let (mut fixture, mut p) = one_settled(1);

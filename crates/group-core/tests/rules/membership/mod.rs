@@ -5,7 +5,6 @@ mod eviction;
 mod incarnations;
 mod join_and_leave;
 mod mixed_leases;
-mod overload;
 mod size_limits;
 mod timers;
 mod wills;

@@ -123,7 +123,6 @@ fn try_metadata(bytes: &[u8]) {
             may_expire: rng.below(4) > 0,
             may_grant: rng.below(4) > 0,
             replicas_in_sync: rng.below(4) > 0,
-            is_overloaded: rng.below(4) == 0,
             metadata_token: format!("token-{index}"),
             routing_ttl_age_ms: rng.number(),
             idle_until: None,
