@@ -8,7 +8,7 @@ use rsc_protocol::{Epoch, MetadataVersion, RevokingState, ShardProgress, ShardSe
 use serde::{Deserialize, Serialize};
 
 use super::group::Correction;
-use crate::config::{Settings, millis};
+use crate::config::millis;
 
 /// A logical consumer and the state of its accepted incarnation.
 #[derive(Clone, Debug, PartialEq, Eq)]
