@@ -1,11 +1,16 @@
 //! A wrong setup fails at the start, and names the cure.
 
+use std::fs;
+use std::path::Path;
+
 use rsc_testkit::{Cli, CommandOutput, free_port};
 use tokio_postgres::error::SqlState;
 
 use crate::fixture::{Fixture, insert, schema};
 use crate::postgres::url_at;
 
+/// `scripts/upgrade-snapshot` adds a folder. The relay is new in 0.11.0.
+const STORED_RELEASES: &str = "tests/system/upgrade/stored/releases";
 const PRIVILEGES: &str =
     "GRANT SELECT, INSERT, UPDATE, DELETE ON outbox, outbox_lease, outbox_scheduled, outbox_sent";
 const GRANTS: &str =
@@ -90,15 +95,42 @@ async fn wrong_setup_fails_at_the_start_and_changes_nothing() {
     assert_eq!(fixture.published("a"), [1]);
 }
 
+/// Replaces the database's tables with those that a release has stored, and their rows.
+async fn load_outbox(fixture: &Fixture, release: &Path) {
+    let stored = fs::read_to_string(release.join("outbox.sql")).unwrap();
+    fixture.postgres.execute(&format!("DROP SCHEMA public CASCADE; CREATE SCHEMA public; {stored}")).await;
+}
+
+#[tokio::test]
+async fn upgrade_carries_over_the_waiting_rows_of_every_release() {
+    for release in fs::read_dir(STORED_RELEASES).unwrap().map(|folder| folder.unwrap().path()) {
+        if release.ends_with("0.9.0") || release.ends_with("0.10.0") {
+            continue;
+        }
+        println!("opening {}", release.display());
+        let fixture = Fixture::start().await;
+        load_outbox(&fixture, &release).await;
+
+        fixture.postgres.execute(&schema().await).await;
+        fixture.once().await.expect_success();
+
+        let messages = fixture.messages();
+        let of_key = |key: &'static str| messages.iter().filter(move |fields| fields["rsc-key"] == key);
+        let events = Vec::from_iter(of_key("Zoë:7").map(|fields| (&*fields["event_id"], &*fields["data"])));
+        let first = ("00000000-0000-4000-8000-000000000003", r#"{"note": "it's 5 €"}"#);
+        assert_eq!(events, [first, ("00000000-0000-4000-8000-000000000001", "")]);
+        assert_eq!(fixture.rows().await, 1, "the event of the other stream stays");
+        assert_eq!(fixture.postgres.number("SELECT count(*) FROM handled_events").await, 1);
+        let sources = Vec::from_iter(of_key("reminder").map(|fields| &*fields["source"]));
+        let has_scheduled_events = !release.ends_with("0.11.0");
+        assert_eq!(sources, Vec::from_iter(has_scheduled_events.then_some("checkout")));
+    }
+}
+
 #[tokio::test]
 async fn schema_upgrades_the_tables_of_0_11_unless_they_are_locked() {
     let fixture = Fixture::start().await;
-    let old_tables = include_str!("schema-0.11.sql");
-    let old_lease = "INSERT INTO outbox_lease VALUES ('orders', gen_random_uuid(), current_timestamp)";
-    fixture
-        .postgres
-        .execute(&format!("DROP SCHEMA public CASCADE; CREATE SCHEMA public; {old_tables} {old_lease}"))
-        .await;
+    load_outbox(&fixture, &Path::new(STORED_RELEASES).join("0.11.0")).await;
     fixture.insert(&["a"], 1..=1).await;
     let refused = fixture.once().await;
     expect_refusal(&refused, "--print-schema");

@@ -40,7 +40,7 @@ impl ExistingDeployment {
             .collect();
         let sources = Sources { file: Some(directory.join(CONFIG_FILE)), environment, ..Sources::default() };
         let config = config::load(&sources)?.config;
-        compose::check_config_is_mounted(&directory)?;
+        compose::check_configs_are_mounted(&directory)?;
         let text = directory.read(CONFIG_FILE)?.unwrap_or_default();
         // The parser's message would quote a line, which may hold a password.
         let document = text.parse().ok().context("failed to parse rsc.toml")?;

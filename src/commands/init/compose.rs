@@ -6,7 +6,6 @@
 
 use std::collections::BTreeSet;
 
-use anyhow::Context;
 use rsc_process::args::UsageError;
 use rustix::process::{getegid, geteuid};
 
@@ -148,21 +147,23 @@ fn coordinator_service(number: u32, listen: &str) -> String {
     )
 }
 
-/// Fails if a change of `rsc.toml` would not reach the containers, which would keep a removed user.
+/// Fails if a change of `rsc.toml` or `redis.conf` would go anywhere but to the file that is mounted.
 ///
-/// `sed -i`, for example, replaces the link with a file.
-pub(super) fn check_config_is_mounted(directory: &Directory) -> anyhow::Result<()> {
-    let Ok(mounted) = directory.join(COORDINATOR_FOLDER).join(CONFIG_FILE).canonicalize() else {
-        return Ok(());
-    };
-    let config = directory.join(CONFIG_FILE).canonicalize().context("failed to read rsc.toml")?;
-    if config == mounted {
-        return Ok(());
+/// `sed -i` replaces the link with a file, and the containers would then keep a removed user. Redis can
+/// write its folder, and a link of its own there must not lead `rsc init` to another file.
+pub(super) fn check_configs_are_mounted(directory: &Directory) -> anyhow::Result<()> {
+    for (folder, name) in [(COORDINATOR_FOLDER, CONFIG_FILE), (REDIS_FOLDER, REDIS_CONFIG_FILE)] {
+        let Ok(mounted) = directory.join(folder).canonicalize().map(|folder| folder.join(name)) else {
+            continue;
+        };
+        let Ok(edited) = directory.join(name).canonicalize() else { continue };
+        if mounted.exists() && edited != mounted {
+            return Err(UsageError::new(format!(
+                "{name} no longer leads to the file {folder}/{name}, which {FILE} mounts; copy your edits \
+                 there and run ln -sf {folder}/{name} {name}, or delete that file if you do not use Compose"
+            ))
+            .into());
+        }
     }
-    let target = format!("{COORDINATOR_FOLDER}/{CONFIG_FILE}");
-    Err(UsageError::new(format!(
-        "{CONFIG_FILE} is no longer a link to {target}, which {FILE} mounts; copy your edits there and run \
-         ln -sf {target} {CONFIG_FILE}, or delete {target} if you do not use Compose"
-    ))
-    .into())
+    Ok(())
 }

@@ -41,6 +41,7 @@ async fn failing_key_loses_its_backlog_without_another_call_and_goes_on() {
     assert!(!mailbox.contains("secret") && !mailbox.contains("discard"), "{mailbox}");
 
     redis.exec(&["XADD", "orders:0", "*", "rsc-key", "secret", "number", "1000"]);
+    log.wait_for_messages(3).await;
     wait_until_acked(&redis, 1).await;
     assert_eq!(log.numbers(), [0, 600, 1_000]);
 }

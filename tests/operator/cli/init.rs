@@ -185,15 +185,31 @@ fn containers_mount_only_their_own_files_and_own_them() {
 
 #[test]
 fn a_change_that_would_miss_the_containers_is_refused() {
-    let deployment = Deployment::new(&one_host());
-    // As `sed -i` does.
-    let text = deployment.files().remove("rsc.toml").unwrap();
-    let config = deployment.0.path().join("rsc.toml");
-    fs::remove_file(&config).unwrap();
-    fs::write(&config, text).unwrap();
+    for (name, mounted) in [("rsc.toml", "coordinator/rsc.toml"), ("redis.conf", "redis/redis.conf")] {
+        let deployment = Deployment::new(&one_host());
+        // As `sed -i` does.
+        let text = deployment.files().remove(name).unwrap();
+        let config = deployment.0.path().join(name);
+        fs::remove_file(&config).unwrap();
+        fs::write(&config, text).unwrap();
 
-    let error = deployment.init(2, "--app orders --remove");
-    assert!(error.contains("no longer a link to coordinator/rsc.toml"), "{error}");
+        let error = deployment.init(2, "--app orders --remove");
+        assert!(error.contains(&format!("no longer leads to the file {mounted}")), "{error}");
+    }
+}
+
+#[test]
+fn a_link_in_the_folder_of_redis_is_not_followed() {
+    let deployment = Deployment::new(&one_host());
+    let mounted = deployment.0.path().join("redis/redis.conf");
+    let outside = tempfile::tempdir().unwrap();
+    let other_file = outside.path().join("other.conf");
+    fs::rename(&mounted, &other_file).unwrap();
+    std::os::unix::fs::symlink(&other_file, &mounted).unwrap();
+    let before = fs::read(&other_file).unwrap();
+
+    deployment.init(2, "--app orders --remove");
+    assert_eq!(fs::read(&other_file).unwrap(), before);
 }
 
 #[test]

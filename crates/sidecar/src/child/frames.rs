@@ -325,7 +325,6 @@ impl Writer<'_> {
 
 #[cfg(test)]
 mod tests {
-    use std::assert_matches;
 
     use futures_util::FutureExt;
 

@@ -30,3 +30,11 @@ CREATE TABLE handled_events (
 -- How long the oldest event has waited. This also works while no relay runs.
 CREATE VIEW outbox_age AS
 SELECT coalesce(extract(epoch FROM current_timestamp - min(created_at)), 0) AS seconds FROM outbox;
+
+-- Two waiting events of one key, another stream's event, a lease that has ended, and a handled event.
+INSERT INTO outbox (event_id, stream, event_key, data, created_at) VALUES
+    ('00000000-0000-4000-8000-000000000003', 'orders', 'Zoë:7', '{"note": "it''s 5 €"}', '2020-01-01Z'),
+    ('00000000-0000-4000-8000-000000000002', 'mail', 'Zoë:7', '{}', '2020-01-01Z'),
+    ('00000000-0000-4000-8000-000000000001', 'orders', 'Zoë:7', '', '2020-01-01Z');
+INSERT INTO outbox_lease (stream, owner, expires_at) VALUES ('orders', gen_random_uuid(), '2020-01-01Z');
+INSERT INTO handled_events (stream, group_name, event_id) VALUES ('orders', 'billing', gen_random_uuid());
