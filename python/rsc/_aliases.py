@@ -9,6 +9,8 @@ from itertools import product
 from typing import Any
 
 _CLASSES = ("model", "dataclass", "typed-dict")
+# The parts of a schema that describe no stored data.
+_NOT_STORED = ("python_schema", "computed_fields")
 
 
 class AliasError(Exception):
@@ -101,7 +103,7 @@ def _nodes(item: Any, unvisited: dict[str, Any]) -> Iterator[Any]:
     if type(item) is dict and isinstance(item.get("type"), str):
         yield item
         yield from _nodes(unvisited.pop(item.get("schema_ref", ""), None), unvisited)
-        item = [value for key, value in item.items() if key != "python_schema"]
+        item = [value for key, value in item.items() if key not in _NOT_STORED]
     if type(item) in (dict, list, tuple):
         for part in item.values() if type(item) is dict else item:
             yield from _nodes(part, unvisited)

@@ -252,6 +252,12 @@ class Successor(pydantic.BaseModel):
     new: int = Field(validation_alias=AliasChoices("new", "old"))
 
 
+class Quote(pydantic.BaseModel):
+    @pydantic.computed_field
+    def total(self) -> Price:
+        return Price(cents=500)
+
+
 PRICE = Price(cents=500)
 
 
@@ -268,6 +274,7 @@ PRICE = Price(cents=500)
         holding(dict[int, Sequence[Price | None]], {7: [None, PRICE]}),
         holding(pydantic.Json[Price], PRICE),
         holding(list[pydantic.OnErrorOmit[Charge]], [Charge(cents=500)]),
+        holding(Annotated[Quote, pydantic.BeforeValidator(lambda data: data)], Quote()),
         holding(Cancelled | Price, PRICE),
         holding(list[Charge] | list[Cancelled], [Charge(cents=500)]),
         holding(Charge | Cancelled, Cancelled(reason="inCents")),
