@@ -254,7 +254,7 @@ groups:
           summary: '{{ $labels.stream }}/{{ $labels.group }} needs attention ({{ $labels.kind }})'
           description: Run rsc describe to see the problem and its remedy.
           runbook_url: docs/runbooks/messages-not-flowing.md#other-problems
-      # A drain of more than a minute means that the member has requested the time for a long handler.
+      # A handoff of more than a minute means that the member has requested the time for a long handler.
       - alert: RscRebalanceStuck
         expr: |
           max by (stream, group) (

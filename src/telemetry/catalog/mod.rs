@@ -137,9 +137,9 @@ const GROUPS: &[Metric] = define! {
         "Shard holds, which block a shard while its former owner may still be reading.";
     Gauge rsc_group_hold_remaining_seconds() "Time until the last shard hold ends, or 0.";
     Gauge rsc_group_drain_age_seconds()
-        "Longest time that a member has been draining revoked shards, or 0.";
+        "Longest time that a member has been handing off revoked shards, or 0.";
     Gauge rsc_group_drain_remaining_seconds()
-        "Shortest time until a draining member is fenced. Absent while none is draining.";
+        "Shortest time until a member is fenced for a late handoff. Absent without a handoff.";
     Gauge rsc_group_heartbeat_age_seconds()
         "Longest time since an active member's last heartbeat. Absent without active members.";
     Gauge rsc_group_lease_remaining_seconds()
@@ -185,7 +185,7 @@ const MEMBERS: &[Metric] = define! {
     Gauge rsc_member_heartbeat_age_seconds() "Time since the last heartbeat.";
     Gauge rsc_member_lease_remaining_seconds() "Time until the lease expires.";
     Gauge rsc_member_shards(state) "Shards by state: `READABLE`, `PENDING`, `REVOKING`.";
-    Gauge rsc_member_drain_age_seconds() "Time spent draining revoked shards, or 0.";
+    Gauge rsc_member_drain_age_seconds() "Time spent handing off revoked shards, or 0.";
 };
 
 const RETENTION: &[Metric] = define! {
