@@ -67,6 +67,9 @@ async fn frozen_owner_keeps_its_shard_until_it_is_killed() {
     owner.signal(Signal::STOP);
     fixture.assert_stays_active("standby").await;
     assert_takeover(&fixture, owner, "PROCESS_ENDED").await;
+    let cli = rsc_testkit::Cli::for_daemon(&fixture.daemon);
+    let described = cli.run(&["describe", "orders", "g", "--all"]).await.stdout;
+    assert!(described.contains("PROCESS_ENDED"), "{described}");
 }
 
 /// Starts `command` with a job of `key`, and lets it leave its group while it retains that key.

@@ -269,3 +269,22 @@ async fn does_not_echo_password() {
     let (shown, status) = groups.end();
     assert!(status.success() && !shown.contains("pw-ops"), "{shown}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pause_asks_only_before_it_cuts_another_short() {
+    let daemon = Daemon::memory().long_lease().start();
+    Stream::create(&daemon.api(), "orders", 2, &["g"]).await;
+    let cli = Cli::for_daemon(&daemon);
+    for options in [["--for", "1h"], ["--reason", "migration"]] {
+        let (shown, status) =
+            PtyCommand::run(&cli, &[&["pause", "orders", "g"], &options[..]].concat(), 200).end();
+        assert!(status.success(), "{shown}");
+    }
+
+    let mut shorter = PtyCommand::run(&cli, &["pause", "orders", "g", "--for", "5s"], 200);
+    shorter.wait_for("it replaces a longer pause: all shards are paused until resumed");
+    shorter.type_in("n\n");
+    assert!(!shorter.end().1.success());
+    let described = cli.run(&["describe", "orders", "g"]).await.stdout;
+    assert!(described.contains("until resumed"), "{described}");
+}

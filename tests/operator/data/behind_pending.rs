@@ -59,6 +59,14 @@ async fn keeps_pending_messages_and_the_newer_ones_of_their_keys() {
 }
 
 #[tokio::test]
+async fn plan_counts_each_message_once() {
+    let fixture = Fixture::new().await;
+    fixture.handle("orders:0", "xxxAxxz", 1);
+    let plan = "retention orders --window 0s --reason r --dry-run";
+    fixture.expect(plan, 0, &["; 5 messages can be trimmed now"]).await;
+}
+
+#[tokio::test]
 async fn memory_pressure_leaves_no_older_message_in_the_shard_that_a_key_has_left() {
     let fixture = Fixture::new().await;
     fixture.handle("orders:1", "Abbb", 1);

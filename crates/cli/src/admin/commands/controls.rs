@@ -208,8 +208,31 @@ fn outlasts(other: &Pause, new: &Pause) -> bool {
 }
 
 pub(crate) async fn pause(client: &Client, screen: &Screen, arguments: &PauseArguments) -> CommandResult {
-    let body = json!({"shards": arguments.only.indexes(), "durationMs": arguments.duration});
-    print(screen, &arguments.control.send(client, Method::POST, "pause", body).await?, describe_new_pause)
+    let PauseArguments { only, duration, control } = arguments;
+    // A user may be allowed to pause, but not to read the settings.
+    let mut earlier = Vec::new();
+    if control.change.needs_confirmation()
+        && let Ok(current) = client.get::<ControlsResponse>(&control.path("settings"), &[]).await
+    {
+        earlier = current.value.controls.pauses;
+    }
+    let path = control.path("pause");
+    let body = json!({"shards": only.indexes(), "durationMs": duration});
+    let mutation = Mutation { method: Method::POST, path: &path, body };
+    let review = |plan: ControlsResponse| Ok(review_pause(&earlier, &plan));
+    let response = mutation.apply(client, &control.change, !earlier.is_empty(), review).await?;
+    print(screen, &response, describe_new_pause)
+}
+
+/// Describes a pause for the prompt, which appears only if it cuts one of the `earlier` pauses short.
+fn review_pause(earlier: &[Pause], plan: &ControlsResponse) -> Outcome {
+    let planned = &plan.controls.pauses;
+    let is_cut_short =
+        |pause: &&Pause| !planned.contains(pause) && planned.last().is_some_and(|new| outlasts(pause, new));
+    let shortened: Vec<&Pause> = earlier.iter().filter(is_cut_short).collect();
+    let mut lines = vec![describe_pauses(plan)];
+    lines.extend(shortened.iter().map(|pause| format!("warning: it replaces a longer pause: {pause}")));
+    Outcome { is_harmless: shortened.is_empty(), ..Outcome::lines(lines) }
 }
 
 pub(crate) async fn resume(client: &Client, screen: &Screen, arguments: &ResumeArguments) -> CommandResult {

@@ -15,7 +15,7 @@ use rsc_protocol::streams::{
 use rsc_store::{MutexToken, StreamSettings, Trim, TrimHolder};
 use serde_json::json;
 
-use super::sweep::{KeyProtection, Sweeps};
+use super::sweep::{KeyProtection, Sweeps, Swept};
 use super::trim_shard::{ShardTrim, scope, trim_shards, trimmed_shards};
 use crate::admin::plan::Coverage;
 use crate::admin::validate::check_request;
@@ -205,9 +205,12 @@ async fn preview(
         response.trimmable += trim.count;
         response.trimmable_is_at_least |= trim.more;
         if trim.is_blocked && trim.pending > 0 && !trim.more {
-            sweeps.push(
-                async move { Sweeps::default().advance(messages, &scope, limit, None, protection).await },
-            );
+            let at_start = trim.count;
+            sweeps.push(async move {
+                let swept = Sweeps::default().advance(messages, &scope, limit, None, protection).await;
+                // A sweep that only counts also passes the start of the shard, which has been counted.
+                swept.map(|swept| Swept { count: swept.count.saturating_sub(at_start), ..swept })
+            });
         }
     }
     let mut sweeps = futures_util::stream::iter(sweeps).buffer_unordered(messages.concurrency(1));

@@ -139,8 +139,10 @@ pub(super) fn abbreviated(shards: &ShardSet) -> String {
 
 fn member_state_field(member: &MemberRow) -> Field {
     // The API reports a clean shutdown as EXPIRED, which reads as a crash.
-    if !member.state.is_live() && member.termination == Some(Termination::Left) {
-        return toned("LEFT", Tone::Dim);
+    match member.termination.filter(|_| !member.state.is_live()) {
+        Some(Termination::Left) => return toned("LEFT", Tone::Dim),
+        Some(Termination::ProcessEnded) => return toned("PROCESS_ENDED", Tone::Dim),
+        _ => {}
     }
     let tone = match member.state {
         MemberState::Active => Tone::Good,
