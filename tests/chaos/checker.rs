@@ -38,7 +38,7 @@ pub(crate) struct LostTransition {
     pub(crate) loss: Loss,
     /// Time from the new master's first write to the start of a correction, if one started in time.
     pub(crate) detected_after_us: Option<u64>,
-    /// Every client that saw the transition exited before it could report it.
+    /// No client that saw the transition could report it in time (protocol: "Known limits").
     pub(crate) undetectable: bool,
 }
 
@@ -155,12 +155,19 @@ fn lost_transition(
         .filter(|after_us| *after_us <= detection_bound_us());
     let was_running =
         |reader| observations.ended.get(reader).is_none_or(|ended_us| ended_us + wall_us > from_us);
+    // The reader's own heartbeat raises the version by one at most, so others had passed the lost one.
+    let was_overtaken = |reader| {
+        let seen = observations.acknowledged.iter().filter(|(_, later)| later.readers.contains(reader));
+        let seen_since = seen.filter(|(later, _)| history.written_us.get(later) >= Some(&from_us));
+        let first_version = seen_since.map(|(later, _)| later.version).min();
+        ack.grants == 0 && first_version.is_some_and(|first| first.0 > transition.version.0 + 1)
+    };
     LostTransition {
         transition: transition.clone(),
         ack: ack.clone(),
         loss,
         detected_after_us,
-        undetectable: !ack.readers.iter().any(was_running),
+        undetectable: !ack.readers.iter().any(|reader| was_running(reader) && !was_overtaken(reader)),
     }
 }
 
@@ -341,6 +348,17 @@ mod tests {
         observations.ended.insert(Arc::from("a"), 5_900_000);
         let verdict = check(history(&[]), &observations, 0, &[]);
         assert!(verdict.violations.is_empty() && verdict.lost[0].undetectable, "{verdict:?}");
+    }
+
+    #[test]
+    fn allows_a_loss_without_grants_that_other_writes_have_overtaken() {
+        for (next_version, lost_grants, expected_violations) in [(7, 0, 0), (6, 0, 1), (7, 1, 1)] {
+            let lost = interval("a", 5, 5_000_000, 6_000_000);
+            let mut observations = observations(&[lost, interval("a", next_version, 8_000_000, 9_000_000)]);
+            observations.acknowledged.get_mut(&transition(5)).unwrap().grants = lost_grants;
+            let found = check(history(&[]), &observations, 0, &[]).violations;
+            assert_eq!(found.len(), expected_violations, "{next_version}, {lost_grants}: {found:?}");
+        }
     }
 
     #[test]

@@ -82,7 +82,7 @@ fn safety(text: &mut String, outcome: &Outcome<'_>) {
          | transitions acknowledged to clients | {}, with {} grants |\n\
          | of these lost by failover | {}, with {lost_grants} grants ({by_old_master} written to a master that had been replaced) |\n\
          | lost and detected | {}, {} after the new master's first write |\n\
-         | lost with no client left to report it | {undetectable} |\n\
+         | lost, and no client could report it | {undetectable} |\n\
          | **lost and undetected** | **{undetected}** |\n\
          | metadata corrections | {} started, {restarts} restarted, lasted {} |\n\
          | read intervals | {} |\n\
