@@ -35,7 +35,7 @@ const RESERVED_DESCRIPTORS: u64 = 512;
 ///
 /// With more, new connections would delay the open ones. With fewer, a flood on the open ones would keep
 /// new ones out.
-const BATCH_SIZE: usize = 16;
+const BATCH_SIZE: usize = 128;
 /// The pause after the process has run out of descriptors or memory.
 const ERROR_DELAY: Duration = Duration::from_millis(100);
 

@@ -91,10 +91,7 @@ impl Host for Shared {
     }
 
     fn last_pause(&self, worker: usize, lease: Duration) -> Option<Instant> {
-        // For a member that cannot get through, the process is paused too. Expiring it would start a rebalance,
-        // for which an overloaded process has no time.
-        let paused = self.runtime.watchdog.last_pause(worker, lease, Instant::now());
-        paused.max(self.runtime.overload.unreachable_at())
+        self.runtime.watchdog.last_pause(worker, lease, Instant::now())
     }
 
     fn aligns_long_polls(&self) -> bool {

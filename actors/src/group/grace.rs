@@ -18,8 +18,7 @@ use crate::runtime::time::millis;
 /// The event that started a grace period.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum GraceCause {
-    /// The actor's thread or a request thread was paused for more than a quarter of a lease, or an
-    /// overload has kept members from connecting.
+    /// The actor's thread or a request thread was paused for more than a quarter of a lease.
     ProcessPaused,
     /// No transaction completed for half a lease, despite attempts.
     NoProgress,

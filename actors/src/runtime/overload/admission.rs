@@ -4,16 +4,13 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use rsc_protocol::HeartbeatResponse;
-use rsc_protocol::heartbeat::HEARTBEAT_TIMEOUT;
 use tokio::time::Instant;
 
 use super::load::Load;
 use super::pacing::Pacing;
 use super::queue::Queue;
 use super::shares::Shares;
-use super::tuning::{
-    MAX_INTERVAL, MEMORY, NEAR_CAPACITY_WAIT, RECOVERY_TIME, REPORT_INTERVAL, TARGET_WAIT, TOLERATED_WAIT,
-};
+use super::tuning::{MAX_INTERVAL, MEMORY, RECOVERY_TIME, TARGET_WAIT, TOLERATED_WAIT};
 use crate::runtime::time::millis;
 
 /// Decides which requests are served.
@@ -23,8 +20,6 @@ pub(super) struct Admission {
     overloaded_until: Option<Instant>,
     /// When the last wait above the target ended.
     delayed_at: Option<Instant>,
-    near_capacity_at: Option<Instant>,
-    unreachable_at: Option<Instant>,
     /// By the hash of a member: until when its lease can do without another renewal.
     renewed: HashMap<u64, Instant>,
     renewed_pruned_at: Instant,
@@ -39,8 +34,6 @@ impl Admission {
             queues: Vec::new(),
             overloaded_until: None,
             delayed_at: None,
-            near_capacity_at: None,
-            unreachable_at: None,
             renewed: HashMap::new(),
             renewed_pruned_at: now,
             load: Load::new(now),
@@ -64,16 +57,6 @@ impl Admission {
         if wait > TARGET_WAIT {
             self.delayed_at = Some(now);
         }
-        if wait > HEARTBEAT_TIMEOUT && self.is_overloaded(now) {
-            self.report_unreachable(now);
-        }
-        if wait > NEAR_CAPACITY_WAIT {
-            // A pause that all threads report counts once.
-            let since_last = self.near_capacity_at.replace(now).map_or(MEMORY, |at| now - at);
-            if let Some(until) = self.overloaded_until.as_mut().filter(|until| now < **until) {
-                *until = (*until + since_last.min(MEMORY)).min(now + RECOVERY_TIME);
-            }
-        }
     }
 
     pub(super) fn is_overloaded(&self, now: Instant) -> bool {
@@ -82,16 +65,6 @@ impl Admission {
 
     fn excessive_wait(&self, now: Instant) -> Option<Duration> {
         self.queues.iter().filter_map(|queue| queue.excessive_wait(now)).max()
-    }
-
-    fn report_unreachable(&mut self, now: Instant) {
-        if self.unreachable_at.is_none_or(|at| now >= at + REPORT_INTERVAL) {
-            self.unreachable_at = Some(now);
-        }
-    }
-
-    pub(super) fn unreachable_at(&self) -> Option<Instant> {
-        self.unreachable_at
     }
 
     /// Returns whether a member's heartbeat was answered so recently that the next one can be refused.

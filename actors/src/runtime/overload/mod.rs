@@ -79,11 +79,6 @@ impl Overload {
         self.admission.lock().is_overloaded(Instant::now())
     }
 
-    /// Returns when members last could not get through, to within five seconds.
-    pub(crate) fn unreachable_at(&self) -> Option<Instant> {
-        self.admission.lock().unreachable_at()
-    }
-
     /// Returns whether to serve a request of `flow`. The caller must refuse it otherwise.
     pub fn admits(&self, flow: Flow<'_>) -> bool {
         let id = self.flow_hasher.hash_one(flow);

@@ -178,16 +178,6 @@ fn members_return_evenly_and_in_batches() {
 }
 
 #[test]
-fn members_cannot_get_through_a_queue_that_outlasts_their_timeout() {
-    let now = Instant::now();
-    let mut admission = overloaded_at(now);
-    admission.record_wait(0, ms(2_000), now);
-    assert_eq!(admission.unreachable_at(), None);
-    admission.record_wait(0, ms(2_001), now);
-    assert_eq!(admission.unreachable_at(), Some(now));
-}
-
-#[test]
 fn a_member_can_be_refused_only_soon_after_a_renewal() {
     let now = Instant::now();
     let mut admission = overloaded_at(now);
@@ -196,18 +186,6 @@ fn a_member_can_be_refused_only_soon_after_a_renewal() {
     assert!(admission.can_wait(1, now + ms(3_999)));
     assert!(!admission.can_wait(1, now + ms(4_000)));
     assert!(!admission.can_wait(2, now));
-}
-
-#[test]
-fn a_pause_delays_the_recovery_once_for_all_threads() {
-    let detected = Instant::now();
-    let mut admission = overloaded_at(detected);
-    for _ in 0..16 {
-        let queue = admission.add_queue();
-        admission.record_wait(queue, ms(300), detected + RECOVERY_TIME / 2);
-    }
-    assert!(admission.is_overloaded(detected + RECOVERY_TIME + ms(999)));
-    assert!(!admission.is_overloaded(detected + RECOVERY_TIME + ms(1_000)));
 }
 
 #[test]

@@ -36,11 +36,6 @@ pub(super) const MAX_INTERVAL: f64 = 0.8;
 /// Slowing members down empties the queue, so an empty queue does not show that the cause is gone. If it
 /// is not, a faster return would overshoot, because members learn their interval only when they next send.
 pub(super) const RECOVERY_TIME: Duration = Duration::from_mins(1);
-/// A longer wait shows that the threads have little time to spare, and halts the recovery for a second.
-///
-/// A standing queue would show that too late: by then, members have been asked for several seconds of
-/// heartbeats that cannot be served.
-pub(super) const NEAR_CAPACITY_WAIT: Duration = Duration::from_millis(30);
 /// The next heartbeats are counted in slots of this length, so that no burst of them stands as a queue.
 pub(super) const SLOT: Duration = STANDING_TIME;
 /// A slot is filled in steps of this many. They return at the same instant, and share a transaction.
@@ -57,5 +52,3 @@ pub(super) const MAX_SLOTS: u32 = 16;
 pub(super) const TOLERATED_WAIT: Duration = percent_of_timeout(30);
 /// A flow with less demand is forgotten, so the table holds at most the flows of three seconds' requests.
 pub(super) const MIN_DEMAND: f64 = 0.125;
-/// That members cannot get through is reported this often, because every group logs each report.
-pub(super) const REPORT_INTERVAL: Duration = Duration::from_secs(5);
