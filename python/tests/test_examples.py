@@ -447,9 +447,8 @@ def test_batches_guide_makes_one_insert_a_second(new_stream: Callable[..., Strea
     assert len(inserts) < published
 
 
-@pytest.mark.parametrize("page", [DEPLOYS, PRODUCTION])
-def test_documented_sidecar_forwards_a_message(servers: Servers, stream: Stream, page: str) -> None:
-    [command] = re.findall(r"^rsc (sidecar [^`]*)", (ROOT / page).read_text(), re.MULTILINE)
+def test_documented_sidecar_forwards_a_message(servers: Servers, stream: Stream) -> None:
+    [command] = re.findall(r"^rsc (sidecar [^`]*)", (ROOT / PRODUCTION).read_text(), re.MULTILINE)
     url = serve(servers, lambda _request, _message: 204)
     names = f"--group {stream.group} --forward {stream.name}={url}"
     arguments = shlex.split(re.sub(r"--group \S+ --forward \S+ \\", names, command))

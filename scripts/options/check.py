@@ -19,6 +19,7 @@ UNITS = {"": 1, "ms": 1, "s": 1_000, "m": 60_000, "min": 60_000, "MB": 2**20, "M
 DURATION_FUNCTIONS = {
     "from_millis": "ms",
     "from_secs": "s",
+    "from_mins": "min",
     "ofSeconds": "s",
     "ofMinutes": "min",
 }
