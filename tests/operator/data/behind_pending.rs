@@ -169,7 +169,9 @@ mod long {
             fixture.expect("retention orders --window 0s --reason r", 0, &[]).await;
             wait_until("the pass ends", async || fixture.length("orders:0") == BACKLOG + remaining).await;
         };
-        let backlog = fixture.handle("orders:0", "A", 50_000);
+        let mut backlog = fixture.handle("orders:0", "A", 25_000);
+        backlog.extend(fixture.handle("orders:0", "D", 1));
+        backlog.extend(fixture.handle("orders:0", "A", 24_999));
         let finished = fixture.handle("orders:0", "BBxz", 1);
         run_pass(3).await;
 
@@ -186,7 +188,8 @@ mod long {
 
         fixture.exec(&format!("XACK orders:0 billing {}", backlog[25_000]));
         fixture.exec(&format!("XACK orders:0 billing {}", backlog[25_001]));
-        // The search for them begins now, and each pass lists 10,000 pending messages.
+        // The search for them begins now, and each pass lists 10,000 pending messages. The second one stays,
+        // because its key has older pending ones.
         wait_until("the passes reach them", async || {
             fixture.expect("retention orders --window 0s --reason r", 0, &[]).await;
             fixture.length("orders:0") == BACKLOG
