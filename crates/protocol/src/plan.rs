@@ -99,7 +99,7 @@ pub struct GroupMark {
     pub length: u64,
     /// The [`fingerprint`] of the skips that an owner has yet to carry out.
     pub open_skips: String,
-    /// Who has requested such a change since the plan, if the audit log tells. A caller cannot set it.
+    /// The requester of such a change since the plan, if the audit log names one. A caller cannot set it.
     #[serde(skip)]
     pub changed_by: Option<ChangedBy>,
 }

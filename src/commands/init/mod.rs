@@ -162,7 +162,7 @@ fn start_instructions(directory: &str, addresses: &Addresses) -> Vec<String> {
 
 /// Nothing runs these commands at a start, because they would replace a lost stream with an empty one.
 fn create_instructions(directory: &str, application: &Application) -> Vec<String> {
-    // A shell refuses the placeholders, so a pasted command cannot create a group that nobody reads.
+    // A shell refuses the placeholders, so a pasted command cannot create a group without consumers.
     let group = match &application.rights {
         Rights::ConsumeAs(group) => group.as_str(),
         Rights::Full | Rights::PublishOnly => "<GROUP>",
