@@ -22,8 +22,9 @@ pub(super) const REQUIREMENTS: &str =
 const COORDINATOR_FOLDER: &str = "coordinator";
 const COORDINATOR_FILES: [&str; 4] = [CONFIG_FILE, "coordinator.crt", "coordinator.key", "redis-ca.crt"];
 pub(super) const REDIS_FOLDER: &str = "redis";
-/// Redis mounts these one by one, at the paths that `redis.conf` names.
-const REDIS_TLS_FILES: [&str; 3] = ["redis.crt", "redis.key", "redis-ca.crt"];
+/// The files that Redis mounts one by one, and the settings that name them.
+const REDIS_TLS_FILES: [(&str, &str); 3] =
+    [("redis.crt", "tls-cert-file"), ("redis.key", "tls-key-file"), ("redis-ca.crt", "tls-ca-cert-file")];
 /// The user of `deploy/Dockerfile`.
 const IMAGE_USER: Owner = Owner { uid: 65532, gid: 65532 };
 const FIRST_UNPRIVILEGED_PORT: u16 = 1024;
@@ -42,7 +43,6 @@ pub(super) fn is_possible(addresses: &Addresses) -> bool {
 /// Returns the files of a new deployment, arranged for the containers, and the Compose file.
 pub(super) fn arrange(
     generated: Vec<FileChange>,
-    directory: &str,
     deployment_id: &str,
     addresses: &Addresses,
 ) -> Vec<FileChange> {
@@ -52,7 +52,7 @@ pub(super) fn arrange(
         purpose,
         action: Action::CreateFolder { mode, owner: user },
     };
-    let text = compose_file(directory, deployment_id, addresses, user);
+    let text = compose_file(deployment_id, addresses, user);
     let mut arranged = vec![
         files::private(FILE, "runs Redis and the coordinators in containers", text),
         // Applications read redis-ca.crt here.
@@ -62,7 +62,7 @@ pub(super) fn arrange(
     for mut file in generated {
         let name = file.name.clone();
         let folder = folder_of(&name);
-        let is_mounted = folder.is_some() || REDIS_TLS_FILES.contains(&name.as_str());
+        let is_mounted = folder.is_some() || REDIS_TLS_FILES.iter().any(|(tls_file, _)| *tls_file == name);
         if is_mounted && let Action::Create { owner, .. } = &mut file.action {
             *owner = Some(user);
         }
@@ -89,7 +89,7 @@ fn container_user() -> Owner {
     if geteuid().is_root() { IMAGE_USER } else { Owner { uid: geteuid().as_raw(), gid: getegid().as_raw() } }
 }
 
-fn compose_file(directory: &str, deployment_id: &str, addresses: &Addresses, user: Owner) -> String {
+fn compose_file(deployment_id: &str, addresses: &Addresses, user: Owner) -> String {
     let Owner { uid, gid } = user;
     let version = env!("CARGO_PKG_VERSION");
     let mut text = format!(
@@ -117,22 +117,34 @@ x-coordinator: &coordinator
   depends_on: [redis]
 
 services:
-  redis:
-    <<: *server
-    image: docker.io/library/redis:8
-    # The image's own entry point adds modules, which rsc does not need.
-    entrypoint: [redis-server, /data/{REDIS_CONFIG_FILE}, --dir, /data]
-    volumes:
-      - ./{REDIS_FOLDER}:/data
 "#
     );
-    if addresses.has_redis_tls() {
-        text.extend(REDIS_TLS_FILES.map(|name| format!("      - ./{name}:{directory}/{name}:ro\n")));
-    }
+    text += &redis_service(if addresses.has_redis_tls() { &REDIS_TLS_FILES } else { &[] });
     for (number, coordinator) in (1..).zip(&addresses.coordinators) {
         text += &coordinator_service(number, &coordinator.listen_address());
     }
     text
+}
+
+/// Overrides the host's paths in `redis.conf`. The image may deny those to the user, as it does `/root`.
+fn redis_service(tls_files: &[(&str, &str)]) -> String {
+    let mut arguments = String::new();
+    let mut mounts = String::new();
+    for (name, setting) in tls_files {
+        arguments += &format!("\n      --{setting} /etc/rsc/{name}");
+        mounts += &format!("\n      - ./{name}:/etc/rsc/{name}:ro");
+    }
+    format!(
+        r"  redis:
+    <<: *server
+    image: docker.io/library/redis:8
+    # The image's own entry point adds modules, which rsc does not need.
+    entrypoint: >-
+      redis-server /data/{REDIS_CONFIG_FILE} --dir /data{arguments}
+    volumes:
+      - ./{REDIS_FOLDER}:/data{mounts}
+"
+    )
 }
 
 /// Sets the address with a variable, because the image's health check cannot see a flag.

@@ -129,7 +129,7 @@ pub(super) fn generate(
         ]);
     }
     if compose::is_possible(addresses) {
-        files = compose::arrange(files, directory, &deployment_id, addresses);
+        files = compose::arrange(files, &deployment_id, addresses);
     }
     Ok(files)
 }

@@ -146,6 +146,8 @@ fn containers_mount_only_their_own_files_and_own_them() {
     let files = deployment.files();
     let compose = &files["compose.yaml"];
 
+    // An image may deny the host's path to the container's user, as it does `/root`.
+    assert!(!compose.contains(deployment.0.path().to_str().unwrap()), "{compose}");
     let mut mounted = Vec::new();
     for mount in compose.split("./").skip(1) {
         let path = deployment.0.path().join(mount.split_once(':').unwrap().0);
