@@ -30,7 +30,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use self::admission::Admission;
-use self::tuning::PROBE_INTERVAL;
+use self::tuning::{PROBE_INTERVAL, SAMPLING_SLOWDOWN};
 use crate::metrics;
 
 /// Requests that have one share of an overloaded coordinator, as each group's renewals do.
@@ -77,6 +77,11 @@ impl Overload {
     /// Returns whether requests have recently queued up for CPU time.
     pub fn is_overloaded(&self) -> bool {
         self.admission.lock().is_overloaded(Instant::now())
+    }
+
+    /// Returns how many times slower than usual the lag sampler should read.
+    pub fn sampling_slowdown(&self) -> u64 {
+        if self.is_overloaded() { SAMPLING_SLOWDOWN } else { 1 }
     }
 
     /// Returns whether to serve a request of `flow`. The caller must refuse it otherwise.

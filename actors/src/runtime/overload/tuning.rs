@@ -43,6 +43,11 @@ pub(super) const MEMBERS_PER_STEP: u32 = 32;
 /// Limits the search for the emptiest slot if a group's lease is very long.
 pub(super) const MAX_SLOTS: u32 = 16;
 
+// Doing less in the background.
+
+/// How many times slower the lag sampler reads. A process needs its time for heartbeats.
+pub(super) const SAMPLING_SLOWDOWN: u64 = 50;
+
 // Refusing requests.
 
 /// The longest wait at which every request of a client is admitted.

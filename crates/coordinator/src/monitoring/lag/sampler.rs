@@ -31,8 +31,6 @@ use crate::stream::samples::{MAX_CONCURRENT_READS, sample_shards};
 
 /// Unused budget accumulates for this long, so that cheap reads need no timer.
 const MAX_BURST: Duration = Duration::from_millis(20);
-/// A read counts this many times while the process is overloaded, and needs its time for heartbeats.
-const OVERLOAD_PRICE: u64 = 50;
 
 /// The latest sample of every group that has an actor in this process.
 pub struct Sampler {
@@ -283,7 +281,7 @@ impl Sampler {
 
     /// Charges `cost` reads to the budget, and waits until it has recovered.
     pub(super) async fn spend(&self, cost: u64) {
-        let cost = if self.overload.is_overloaded() { cost * OVERLOAD_PRICE } else { cost };
+        let cost = cost * self.overload.sampling_slowdown();
         let now = Instant::now();
         let until = {
             let mut until = self.spent_until.lock();
