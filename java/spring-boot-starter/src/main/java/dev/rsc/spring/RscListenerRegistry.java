@@ -32,7 +32,7 @@ public final class RscListenerRegistry implements SmartInitializingSingleton, Sm
 
     private final ConfigurableApplicationContext context;
     private final Clients clients;
-    private final ThreadLocal<Listener> runningListener = new ThreadLocal<>();
+    private final ScopedValue<Listener> runningListener = ScopedValue.newInstance();
     private final List<Listener> listeners = new ArrayList<>();
     private final List<ListenerContainer> containers = new CopyOnWriteArrayList<>();
     private volatile boolean isRunning;
@@ -98,14 +98,10 @@ public final class RscListenerRegistry implements SmartInitializingSingleton, Sm
         var builder = clients.configure(RscConsumer.builder(listener.stream, listener.group)).shutdownHook(false);
         builder.codec(listener.codec);
         listener.options.applyTo(builder);
-        BatchHandler<Object> marked = messages -> {
-            runningListener.set(listener);
-            try {
-                handler.handle(messages);
-            } finally {
-                runningListener.remove();
-            }
-        };
+        BatchHandler<Object> marked = messages -> ScopedValue.where(runningListener, listener).call(() -> {
+            handler.handle(messages);
+            return null;
+        });
         if (listener.takesList) {
             var batches = new Batches(listener.options.maxMessages(), listener.options.perKey());
             return builder.startBatches(listener.payloadType, batches, marked);
@@ -140,7 +136,7 @@ public final class RscListenerRegistry implements SmartInitializingSingleton, Sm
         var drains = new ArrayList<CompletableFuture<Void>>();
         for (var container : containers) {
             var drain = container.stop();
-            if (container.listener != runningListener.get()) {
+            if (!runningListener.isBound() || container.listener != runningListener.get()) {
                 drains.add(drain);
             }
         }
