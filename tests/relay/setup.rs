@@ -1,13 +1,14 @@
 //! A wrong setup fails at the start, and names the cure.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-use rsc_testkit::{Cli, CommandOutput, free_port};
+use rsc_protocol::GroupKey;
+use rsc_testkit::{Cli, CommandOutput, Daemon, RedisServer, Stream, free_port};
 use tokio_postgres::error::SqlState;
 
 use crate::fixture::{Fixture, insert, schema};
-use crate::postgres::url_at;
+use crate::postgres::{Postgres, url_at};
 
 /// `scripts/upgrade-snapshot` adds a folder. The relay is new in 0.11.0.
 const STORED_RELEASES: &str = "tests/system/upgrade/stored/releases";
@@ -101,13 +102,18 @@ async fn load_outbox(fixture: &Fixture, release: &Path) {
     fixture.postgres.execute(&format!("DROP SCHEMA public CASCADE; CREATE SCHEMA public; {stored}")).await;
 }
 
+/// Returns the folder of each release but these. A test's output names the one that it has reached.
+fn releases_except(versions: &[&str]) -> impl Iterator<Item = PathBuf> {
+    let folders = fs::read_dir(STORED_RELEASES).unwrap().map(|folder| folder.unwrap().path());
+    let is_excepted = |release: &PathBuf| versions.iter().any(|version| release.ends_with(version));
+    let releases = Vec::from_iter(folders.filter(|release| !is_excepted(release)));
+    assert!(!releases.is_empty());
+    releases.into_iter().inspect(|release| println!("opening {}", release.display()))
+}
+
 #[tokio::test]
 async fn upgrade_carries_over_the_waiting_rows_of_every_release() {
-    for release in fs::read_dir(STORED_RELEASES).unwrap().map(|folder| folder.unwrap().path()) {
-        if release.ends_with("0.9.0") || release.ends_with("0.10.0") {
-            continue;
-        }
-        println!("opening {}", release.display());
+    for release in releases_except(&["0.9.0", "0.10.0"]) {
         let fixture = Fixture::start().await;
         load_outbox(&fixture, &release).await;
 
@@ -124,6 +130,28 @@ async fn upgrade_carries_over_the_waiting_rows_of_every_release() {
         let sources = Vec::from_iter(of_key("reminder").map(|fields| &*fields["source"]));
         let has_scheduled_events = !release.ends_with("0.11.0");
         assert_eq!(sources, Vec::from_iter(has_scheduled_events.then_some("checkout")));
+    }
+}
+
+/// The relay had sent two events, and Redis has lost the second. Without the stored marks, that one would stay
+/// lost. Without the stored marker, the first one would come twice.
+#[tokio::test]
+async fn upgrade_sends_again_what_redis_has_lost_under_every_release() {
+    for release in releases_except(&["0.9.0", "0.10.0", "0.11.0"]) {
+        let directory = tempfile::tempdir().unwrap();
+        fs::copy(release.join("dump.rdb"), directory.path().join("dump.rdb")).unwrap();
+        let redis = RedisServer::start_with(&["--dir", directory.path().to_str().unwrap()]);
+        let daemon = Daemon::redis(&redis).set("store", "deployment-id", "snapshot").start();
+        let groups = vec![GroupKey::new("relayed", "relayed").unwrap()];
+        let stream = Stream { api: daemon.api(), prefix: "relayed".to_owned(), groups };
+        let fixture = Fixture { postgres: Postgres::start().await, stream, daemon, redis };
+        load_outbox(&fixture, &release).await;
+        assert_eq!(fixture.published("key-0"), [1]);
+
+        fixture.postgres.execute(&schema().await).await;
+        fixture.cli().run(&["relay", "relayed", "--once"]).await.expect_success();
+
+        assert_eq!(fixture.published("key-0"), [1, 2]);
     }
 }
 

@@ -176,11 +176,15 @@ async fn finish_jobs(cli: &Cli, redis: &RedisServer) {
     assert!(!redis.query::<bool>(&["HEXISTS", JOBS_FENCE, "retained:jobs"]));
 }
 
+async fn wait_for_end_of_operation(redis: &RedisServer, stream: &str) {
+    let has_settings = || redis.query::<bool>(&["HEXISTS", "redis-stream:coord:streams", stream]);
+    wait_until(&format!("the operation on {stream} has ended"), async || !has_settings()).await;
+}
+
 /// The coordinator finishes the operations in the streams' settings by itself.
 async fn finish_operations(cli: &Cli, redis: &RedisServer) {
     for stream in ["redriven", "purged", "damaged", "obsolete"] {
-        let has_settings = || redis.query::<bool>(&["HEXISTS", "redis-stream:coord:streams", stream]);
-        wait_until(&format!("the operation on {stream} has ended"), async || !has_settings()).await;
+        wait_for_end_of_operation(redis, stream).await;
     }
     let length = |key| redis.query::<u64>(&["XLEN", key]);
     assert_eq!((length("purged:purged:dlq"), length("purged:0")), (0, 5));
@@ -190,6 +194,27 @@ async fn finish_operations(cli: &Cli, redis: &RedisServer) {
 
     let handled = sequences_by_key(&consume(cli, "redriven", "redriven", 5).await, "handled");
     assert_eq!(handled, [sequences("key-0", &[0, 1, 2, 3, 4])].into());
+}
+
+/// The purge selects the exact error, and not the dead letter whose error only contains that text.
+async fn finish_exact_purge(api: &Api, redis: &RedisServer) {
+    wait_for_end_of_operation(redis, "selected").await;
+    let letters = dead_letters(api, "selected", "selected").await.messages;
+    assert_eq!(
+        json!(Vec::from_iter(letters.iter().map(|letter| &letter.error))),
+        json!(["--fail-key and more"])
+    );
+}
+
+/// The erasure has left the first message of `key-0`, and says so in the audit log.
+async fn check_erasure(cli: &Cli) {
+    let audit = run(cli, "audit --limit 1000").await;
+    let mut entries = audit["entries"].as_array().unwrap().iter().map(|row| &row["entry"]);
+    let last_step = entries.find(|entry| entry["path"] == "/coord/v1/streams/erased/erase").unwrap();
+    assert_eq!(last_step["outcome"], "INCOMPLETE");
+
+    let handled = sequences_by_key(&consume(cli, "erased", "erased", 6).await, "handled");
+    assert_eq!(handled, [sequences("key-0", &[0]), sequences("key-1", &[1, 3, 5, 7, 9])].into());
 }
 
 #[tokio::test]
@@ -216,6 +241,10 @@ async fn snapshot_of_every_release_opens_whole_and_its_work_goes_on() {
             finish_jobs(&cli, &redis),
             finish_operations(&cli, &redis),
         );
+        if !["0.9.0", "0.10.0", "0.11.0"].iter().any(|version| release.ends_with(version)) {
+            finish_exact_purge(&api, &redis).await;
+            check_erasure(&cli).await;
+        }
     }
 }
 
