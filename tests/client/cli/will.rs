@@ -1,6 +1,6 @@
 //! Takeovers from a killed `rsc consume`. Unless a test says otherwise, the lease outlasts it.
 
-use std::fs;
+use std::fs::{self, File};
 use std::net::TcpStream;
 use std::process::{Command, Stdio};
 
@@ -106,7 +106,8 @@ async fn will_of_a_member_that_has_left_moves_to_another_coordinator() {
     let fixture = Fixture::new(1).await;
     let mut coordinators = [(); 2].map(|()| Daemon::redis(&fixture.redis).long_lease().start());
     let mut owner = command(&fixture, &coordinators[0].url(), "owner");
-    owner.args(["--coordinator", &coordinators[1].url()]);
+    owner.args(["--coordinator", &coordinators[1].url(), "--log-filter", "debug"]);
+    owner.stderr(File::create(fixture.path("stderr")).unwrap());
     let mut owner = retain(&fixture, owner, "job").await;
     let _standby = spawn(&mut command(&fixture, &fixture.daemon.url(), "standby"));
 
@@ -114,6 +115,9 @@ async fn will_of_a_member_that_has_left_moves_to_another_coordinator() {
     let holder = usize::from(holds_will(&coordinators[1]).await);
     coordinators[holder].kill();
     wait_until("the will has moved", async || holds_will(&coordinators[1 - holder]).await).await;
+    // A process that dies with the response unread resets the connection, which executes no will.
+    let registrations = || fixture.stderr().matches("crash detection is on").count();
+    wait_until("the owner has read the response", async || registrations() >= 2).await;
     owner.signal(Signal::KILL);
     assert_eq!(delivery(&fixture, 2).await["member"], "standby");
 }

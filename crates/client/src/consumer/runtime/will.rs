@@ -101,6 +101,8 @@ impl WillKeeper {
         let member = &self.member;
         if std::mem::take(&mut self.has_warned) {
             log!(info, member.context.group, consumer = member.id(), "crash detection is on");
+        } else {
+            log!(debug, member.context.group, consumer = member.id(), "crash detection is on");
         }
         self.incarnation.has_will.store(true, Ordering::Relaxed);
         tokio::select! {
