@@ -53,7 +53,8 @@ impl ExistingDeployment {
         let name = &application.name;
         if self.config.security.users.iter().any(|user| user.username == *name) {
             let problem = format!("the user {name} already exists in rsc.toml");
-            return Err(UsageError::new(format!("{problem}; choose another name with --app")).into());
+            let hint = "nothing has changed. If this is a new application, choose another name with --app";
+            return Err(UsageError::new(format!("{problem}; {hint}")).into());
         }
         self.check_no_leak(&application)?;
         let overlaps = self.overlaps(&application);

@@ -152,11 +152,17 @@ fn start_instructions(directory: &str, addresses: &Addresses) -> Vec<String> {
     } else {
         format!("redis-server {directory}/redis.conf --dir DATA_DIRECTORY")
     };
-    lines.push(format!(
-        "  {start_redis}\n    \
-         or, as the administrator of an existing Redis: redis-cli < {directory}/redis-users.txt\n  \
-         rsc serve --config {directory}/rsc.toml"
-    ));
+    // Without the placeholder, a pasted command would give the users to whatever listens on port 6379.
+    let add_users = format!("redis-cli <CONNECTION_OPTIONS> < {directory}/redis-users.txt");
+    lines.push(format!("  {start_redis}\n    or, as the administrator of an existing Redis: {add_users}"));
+    let serve = format!("  rsc serve --config {directory}/rsc.toml");
+    if compose::is_possible(addresses) {
+        let coordinators = addresses.coordinators.iter();
+        let listen = coordinators.map(|url| rsc_protocol::shell_quote(&url.listen_address()));
+        lines.extend(listen.map(|address| format!("{serve} --listen {address}")));
+    } else {
+        lines.push(serve);
+    }
     lines
 }
 

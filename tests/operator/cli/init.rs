@@ -186,6 +186,16 @@ fn containers_mount_only_their_own_files_and_own_them() {
 }
 
 #[test]
+fn printed_commands_start_every_coordinator_and_name_no_default_redis() {
+    let deployment = Deployment(tempfile::tempdir().unwrap());
+    let report = deployment.init(0, &format!("--stream orders {}", one_host()));
+    for port in [8443, 8444] {
+        assert!(report.contains(&format!("rsc.toml --listen 127.0.0.1:{port}\n")), "{report}");
+    }
+    assert!(report.contains("redis-cli <CONNECTION_OPTIONS> < "), "{report}");
+}
+
+#[test]
 fn a_change_that_would_miss_the_containers_is_refused() {
     for (name, mounted) in [("rsc.toml", "coordinator/rsc.toml"), ("redis.conf", "redis/redis.conf")] {
         let deployment = Deployment::new(&one_host());
