@@ -16,7 +16,10 @@ const NO_SHARDS: [u32; 0] = [];
 fn add(server: &RedisServer, key: &str, kilobytes: u32) {
     let script = "local length = redis.call('XLEN', KEYS[1])
         for i = 1, ARGV[1] do redis.call('XADD', KEYS[1], length + i, 'a', string.rep('x', 1000)) end";
-    server.exec(&["EVAL", script, "1", key, &kilobytes.to_string()]);
+    // One long script would keep a cluster's master from answering pings, and its replica would replace it.
+    for added in (0..kilobytes).step_by(500) {
+        server.exec(&["EVAL", script, "1", key, &(kilobytes - added).min(500).to_string()]);
+    }
 }
 
 fn acknowledge_all(server: &RedisServer, key: &str, group: &str) {
