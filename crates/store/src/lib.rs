@@ -47,7 +47,6 @@ pub use memory::MemoryStore;
 pub use progress::{Progress, report_progress};
 pub use redis::{
     AclProbe, NodeRole, REQUIRED_COMMANDS, RedisAdmin, RedisNode, RedisSettings, RedisStore, confirmed,
-    unconfirmed,
 };
 pub use rsc_redis::{
     ConnectionSettings, ErrorDetail, RedisMode, ReplyClass, ServerError, SettingsError, TlsSettings,

@@ -108,9 +108,7 @@ async fn attempt(
     let metadata = txn.state.cache.last_seen().map(|seen| &seen.group);
     manifest::record_group(storage, txn.group, metadata, lock.now).await.map_err(TxnError::Store)?;
     let outcome = match lock.renew_if_needed(txn).await {
-        Ok(()) => {
-            storage.store.delete(txn.group, &lock.token, plan.expected.as_ref(), Some(&plan.tombstone)).await
-        }
+        Ok(()) => storage.store.delete(txn.group, &lock.token, plan.expected.as_ref(), &plan.tombstone).await,
         Err(not_sent) => not_sent,
     };
     lock::after_write(txn, &outcome);

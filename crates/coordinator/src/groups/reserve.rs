@@ -26,8 +26,6 @@ pub(crate) struct Reservation {
     version: StoreVersion,
     /// Redis time when the key was reserved.
     now: Timestamp,
-    /// The tombstone of an earlier group with the same key.
-    tombstone: Option<Tombstone>,
 }
 
 /// Reservation attempts that got no reply. Any of them may have succeeded.
@@ -124,7 +122,6 @@ async fn try_reserve(
     let metadata_token = new_metadata_token();
     let mut backoff = MutexBackoff::new();
     let mut unknown_outcomes = 0;
-    let mut tombstone_read = None;
     loop {
         // Use a new token per attempt, so a delayed attempt cannot be mistaken for a later one.
         let token = MutexToken::generate(&admin.storage.settings.instance_id);
@@ -138,14 +135,9 @@ async fn try_reserve(
                 };
                 let group = loaded.group;
                 let version = loaded.store_version;
-                return add_to_index(
-                    admin,
-                    Reservation { group, token, version, now, tombstone: tombstone_read },
-                )
-                .await;
+                return add_to_index(admin, Reservation { group, token, version, now }).await;
             }
         };
-        tombstone_read.clone_from(&tombstone);
         // A group lost with all Redis data has no tombstone, but its members may still be reading.
         let lost_group = admin.storage.trackers.orphaned_leases.remaining(group).map(|remaining| Tombstone {
             reading_until: now.plus(millis(remaining)),
@@ -155,11 +147,7 @@ async fn try_reserve(
         let creation = template.build(&admin.storage, group, now, &metadata_token, former, others);
         match admin.storage.store.create(group, &token, tombstone.as_ref(), &creation.write).await {
             WriteOutcome::Applied(version) => {
-                return add_to_index(
-                    admin,
-                    Reservation { group: creation.group, token, version, now, tombstone },
-                )
-                .await;
+                return add_to_index(admin, Reservation { group: creation.group, token, version, now }).await;
             }
             // The key was created or locked concurrently, or the tombstone expired. Read it again.
             WriteOutcome::Conflict(conflict) => {
@@ -279,13 +267,14 @@ pub(crate) async fn roll_back(
 /// Returns `true` if the reservation was definitely removed.
 async fn try_roll_back(storage: &Storage, reservation: &Reservation) -> bool {
     let group = &reservation.group.key;
-    // Restore the tombstone, with counters at least as high as this group's.
-    let tombstone = reservation.tombstone.as_ref().and_then(|_| {
-        lifecycle::delete(&reservation.group, &reservation.version, reservation.now, true).ok()
-    });
+    // Any instance may have seen the reservation. Without a tombstone, it would report the group as lost.
+    let Ok(tombstone) = lifecycle::delete(&reservation.group, &reservation.version, reservation.now, true)
+    else {
+        return false;
+    };
     let store = &storage.store;
     let is_deleted = match store
-        .delete(group, &reservation.token, Some(&reservation.version), tombstone.as_ref())
+        .delete(group, &reservation.token, Some(&reservation.version), &tombstone)
         .await
     {
         WriteOutcome::Applied(_) => true,
@@ -298,10 +287,6 @@ async fn try_roll_back(storage: &Storage, reservation: &Reservation) -> bool {
             let is_deleted = matches!(store.read(group).await, Ok(ReadResult::Missing { .. }));
             if !is_deleted {
                 tracing::warn!(%group, %error, "rollback of group creation unconfirmed; it may be completed");
-                // If only the replicas lack the deletion, an index entry would report the group as lost.
-                if matches!(rsc_store::unconfirmed(store.read(group)).await, Ok(ReadResult::Missing { .. })) {
-                    index::remove(storage, group).await;
-                }
             }
             is_deleted
         }
@@ -331,7 +316,7 @@ pub(crate) async fn activate(admin: &GroupAdmin, reservation: Reservation) -> Re
 }
 
 async fn try_activate(admin: &GroupAdmin, reservation: Reservation) -> Result<Group> {
-    let Reservation { group, token, version, now, .. } = reservation;
+    let Reservation { group, token, version, now } = reservation;
     let key = group.key.clone();
     let loaded = Loaded::from_snapshot(group, version);
     let (outcome, activated) = admin.actors.activate(&loaded, &token, now).await?;

@@ -271,7 +271,7 @@ impl MetadataStore for FaultyStore {
         group: &GroupKey,
         token: &MutexToken,
         expected: Option<&StoreVersion>,
-        tombstone: Option<&Tombstone>,
+        tombstone: &Tombstone,
     ) -> WriteOutcome {
         self.write("delete", self.inner.delete(group, token, expected, tombstone)).await
     }

@@ -148,13 +148,13 @@ pub trait MetadataStore: Send + Sync + 'static {
     ///
     /// Without `expected`, the metadata key is deleted even if it is corrupt or of the wrong type.
     /// Nothing is deleted if the history or tombstone key has the wrong type, because it may belong
-    /// to another application. Pass no tombstone to roll back a creation.
+    /// to another application.
     async fn delete(
         &self,
         group: &GroupKey,
         token: &MutexToken,
         expected: Option<&StoreVersion>,
-        tombstone: Option<&Tombstone>,
+        tombstone: &Tombstone,
     ) -> WriteOutcome;
 
     /// Reads a group without taking the mutex.

@@ -143,7 +143,7 @@ impl MemoryStore {
         group: &GroupKey,
         token: &MutexToken,
         expected: Option<&StoreVersion>,
-        tombstone: Option<&Tombstone>,
+        tombstone: &Tombstone,
     ) -> Result<WriteOutcome, StoreError> {
         let metadata = self.keys.metadata(group);
         let mutex = self.keys.mutex(group);
@@ -165,15 +165,11 @@ impl MemoryStore {
         }
         keyspace.remove(&metadata);
         keyspace.remove(&self.keys.history(group));
-        keyspace.remove(&self.keys.tombstone(group));
-        if let Some(tombstone) = tombstone {
-            let fields = tombstone_fields(tombstone);
-            let fields =
-                fields.into_iter().map(|(name, text)| (name.to_owned(), text.into_bytes())).collect();
-            let key = self.keys.tombstone(group);
-            keyspace.set(&key, Content::Hash(fields));
-            keyspace.expire_in(&key, i64::try_from(Tombstone::TTL_MS).unwrap_or(i64::MAX));
-        }
+        let fields = tombstone_fields(tombstone);
+        let fields = fields.into_iter().map(|(name, text)| (name.to_owned(), text.into_bytes())).collect();
+        let key = self.keys.tombstone(group);
+        keyspace.set(&key, Content::Hash(fields));
+        keyspace.expire_in(&key, i64::try_from(Tombstone::TTL_MS).unwrap_or(i64::MAX));
         Ok(WriteOutcome::Applied(StoreVersion::default()))
     }
 
@@ -431,7 +427,7 @@ impl MetadataStore for MemoryStore {
         group: &GroupKey,
         token: &MutexToken,
         expected: Option<&StoreVersion>,
-        tombstone: Option<&Tombstone>,
+        tombstone: &Tombstone,
     ) -> WriteOutcome {
         let outcome =
             self.try_delete(group, token, expected, tombstone).unwrap_or_else(WriteOutcome::NotApplied);

@@ -229,15 +229,15 @@ impl MetadataStore for RedisStore {
         group: &GroupKey,
         token: &MutexToken,
         expected: Option<&StoreVersion>,
-        tombstone: Option<&Tombstone>,
+        tombstone: &Tombstone,
     ) -> WriteOutcome {
         let metadata = self.keys.metadata(group);
         let mutex = self.keys.mutex(group);
         let checked = if expected.is_some() { "1" } else { "0" };
         let [revision, live_revision, write_id] = version_args(expected.unwrap_or(&StoreVersion::default()));
-        let fields = tombstone.map(tombstone_fields);
+        let fields = tombstone_fields(tombstone);
         let mut arguments: Vec<&str> = vec![token.as_str(), checked, &revision, &live_revision, &write_id];
-        arguments.extend(fields.iter().flatten().flat_map(|(name, text)| [*name, text.as_str()]));
+        arguments.extend(fields.iter().flat_map(|(name, text)| [*name, text.as_str()]));
         let keys = [metadata.as_str(), &mutex, &self.keys.history(group), &self.keys.tombstone(group)];
         let reply = self.run(&SCRIPTS.delete, &keys, &arguments).await;
         let outcome = self.write_outcome(reply, &mutex, StoreVersion::default());

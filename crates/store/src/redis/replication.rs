@@ -47,7 +47,7 @@ pub fn confirmed<F: Future>(work: F) -> impl Future<Output = F::Output> {
 }
 
 /// Exempts `work` from an enclosing [`confirmed`].
-pub fn unconfirmed<F: Future>(work: F) -> impl Future<Output = F::Output> {
+pub(super) fn unconfirmed<F: Future>(work: F) -> impl Future<Output = F::Output> {
     IS_CONFIRMED.scope(false, work)
 }
 

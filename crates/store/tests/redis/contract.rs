@@ -77,7 +77,6 @@ contract_tests! {
         delete_leaves_expiring_tombstone_and_unlocks,
         delete_rejects_stale_version,
         delete_without_version_is_unconditional,
-        delete_without_a_tombstone_leaves_none,
         delete_needs_the_mutex,
     }
     basics {

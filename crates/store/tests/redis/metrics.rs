@@ -3,6 +3,7 @@
 use crate::support::stores::{HISTORY, METADATA, store};
 use crate::support::{create_group, expect_applied, full_write, group, lease_write, lock_and_load, token};
 use metrics_exporter_prometheus::PrometheusBuilder;
+use rsc_group_core::Tombstone;
 use rsc_store::MetadataStore;
 use rsc_testkit::{RedisServer, free_port};
 
@@ -61,5 +62,5 @@ async fn work() {
     let store_down = store(format!("redis://127.0.0.1:{}", free_port()));
     store_down.lock_and_load(&group, &token(), None, None).await.unwrap_err();
     // Fails during the reconnect backoff, without another connect attempt.
-    let _down = store_down.delete(&group, &token(), None, None).await;
+    let _down = store_down.delete(&group, &token(), None, &Tombstone::default()).await;
 }

@@ -52,7 +52,7 @@ async fn existing_group_accepts_every_write() {
     assert!(store.extend_stream_lock("orders", &holder).await.unwrap());
 
     let (holder, _) = lock_and_load(&store, &group, None).await;
-    expect_applied(store.delete(&group, &holder, Some(&version), Some(&Tombstone::default())).await);
+    expect_applied(store.delete(&group, &holder, Some(&version), &Tombstone::default()).await);
     assert!(!server.exists(METADATA) && server.exists(TOMBSTONE));
 }
 
@@ -96,7 +96,7 @@ async fn removes_tombstones_after_a_day() {
     for (group, hours) in &groups {
         let (holder, _) = lock_and_load(&store, group, None).await;
         let tombstone = Tombstone { deleted_at: now.plus(-hours * 3_600_000), ..Tombstone::default() };
-        expect_applied(store.delete(group, &holder, None, Some(&tombstone)).await);
+        expect_applied(store.delete(group, &holder, None, &tombstone).await);
         store.index_remove(group).await.unwrap();
     }
     store.remove_expired_tombstones().await.unwrap();

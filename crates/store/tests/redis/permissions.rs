@@ -89,7 +89,7 @@ async fn deletion_is_atomic_with_missing_permission() {
         let version = create_group(&store, &group).await;
         let (holder, _) = lock_and_load(&store, &group, None).await;
         let left = Tombstone::default();
-        let delete = store.delete(&group, &holder, Some(&version), Some(&left));
+        let delete = store.delete(&group, &holder, Some(&version), &left);
         match without_permission(&server, command, delete).await {
             WriteOutcome::NotApplied(StoreError::Rejected(_)) => {
                 assert!(server.exists(METADATA), "{command}");
@@ -241,7 +241,7 @@ async fn documented_permissions_are_sufficient() {
     assert!(access.missing_permissions.is_empty(), "{access:?}");
     assert!(access.write_error.is_none() && !access.all_masters_affected, "{access:?}");
     let (holder, _) = lock_and_load(&store, &group, Some(&version)).await;
-    expect_applied(store.delete(&group, &holder, Some(&version), Some(&Tombstone::default())).await);
+    expect_applied(store.delete(&group, &holder, Some(&version), &Tombstone::default()).await);
     let (holder, _) = lock_and_load(&store, &group, None).await;
     store.unlock(&group, &holder).await.unwrap();
     // An empty ACL log shows that no undocumented command was attempted.

@@ -80,7 +80,7 @@ async fn reloads_flushed_scripts() {
     let version = expect_applied(store.commit(&group, &holder, &version, &full_write("{}", 2)).await);
     let (holder, _) = lock_and_load(&store, &group, Some(&version)).await;
     flush();
-    expect_applied(store.delete(&group, &holder, Some(&version), None).await);
+    expect_applied(store.delete(&group, &holder, Some(&version), &Tombstone::default()).await);
     flush();
     assert_eq!(store.lock_stream("orders", &holder).await.unwrap(), None);
     flush();
@@ -164,7 +164,7 @@ async fn script_keys_share_one_slot() {
         let version = expect_applied(store.commit(&group, &creator, &version, &write).await);
         let (holder, _) = lock_and_load(&store, &group, None).await;
         store.read(&group).await.unwrap();
-        expect_applied(store.delete(&group, &holder, Some(&version), Some(&left)).await);
+        expect_applied(store.delete(&group, &holder, Some(&version), &left).await);
         let (holder, lock_result) = lock_and_load(&store, &group, None).await;
         assert_matches!(lock_result, LockResult::Missing { tombstone: Some(_), .. });
         expect_applied(store.create(&group, &holder, Some(&left), &write).await);

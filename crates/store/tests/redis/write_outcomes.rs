@@ -8,7 +8,7 @@ use crate::support::stores::{
     METADATA, MUTEX, largest_write, scripts_obey_min_replicas, store, store_with_timeout, stored_fields,
 };
 use crate::support::{create_group, eventually, expect_applied, group, lock_and_load, token};
-use rsc_group_core::StoreVersion;
+use rsc_group_core::{StoreVersion, Tombstone};
 use rsc_protocol::{GroupKey, LiveRevision, StoreRevision};
 use rsc_store::{
     Conflict, HealthCheck, LockResult, MetadataStore, MutexToken, RedisStore, StoreError, WriteOutcome,
@@ -102,7 +102,7 @@ async fn every_write(
     [
         store.commit(group, token, version, &largest_write(2)).await,
         store.create(group, token, None, &largest_write(1)).await,
-        store.delete(group, token, Some(version), None).await,
+        store.delete(group, token, Some(version), &Tombstone::default()).await,
     ]
 }
 
@@ -255,7 +255,7 @@ async fn disconnect_before_reply_yields_unknown() {
 
     let (holder, _) = lock_and_load(&store, &group, None).await;
     proxy.disconnect_on_next_reply();
-    let outcome = store.delete(&group, &holder, None, None).await;
+    let outcome = store.delete(&group, &holder, None, &Tombstone::default()).await;
     assert_matches!(outcome, WriteOutcome::Unknown(StoreError::Unavailable(_)));
     assert!(!server.exists(METADATA));
 }

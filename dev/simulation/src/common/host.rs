@@ -281,7 +281,7 @@ impl MetadataStore for SimHost {
         _: &GroupKey,
         _: &MutexToken,
         _: Option<&StoreVersion>,
-        _: Option<&Tombstone>,
+        _: &Tombstone,
     ) -> WriteOutcome {
         WriteOutcome::NotApplied(not_simulated())
     }

@@ -37,6 +37,56 @@ fn in_index(server: &RedisServer) -> bool {
 }
 
 #[test]
+fn forgets_group_whose_creation_is_rolled_back() {
+    with_real_clock(async {
+        let server = RedisServer::start();
+        let store = FaultyStore::new(server.store());
+        let creator = start(long_lease("a"), &store);
+        let peer = start(long_lease("b"), &server.store());
+        let _: () = server.run(redis::cmd("SET").arg("orders:1").arg("no stream"));
+        store.block("create_fenced");
+        let creation = spawn_create(&creator, 2);
+        eventually("the key is reserved", async || store.calls("create_fenced") == 1).await;
+        for coordinator in [&creator, &peer] {
+            coordinator.refresh_index().await;
+            assert!(has_actor(coordinator));
+        }
+
+        // Both actors get the mutex while the index still has the group.
+        store.block("index_remove");
+        store.unblock("create_fenced");
+        eventually("the metadata is deleted", async || store.calls("index_remove") > 0).await;
+        for coordinator in [&creator, &peer] {
+            assert_eq!(code(coordinator.routing().through_group(&orders()).await), "GROUP_NOT_FOUND");
+            eventually("the actor stops", async || !has_actor(coordinator)).await;
+        }
+        store.unblock("index_remove");
+        assert_eq!(code(creation.await.unwrap()), "REDIS_STREAM_PROVISIONING_FAILED");
+
+        assert!(peer.all_groups().await.unwrap().groups.is_empty());
+        let _: i64 = server.run(redis::cmd("DEL").arg("orders:1"));
+        create(&peer, &orders(), 2).await;
+    });
+}
+
+#[test]
+fn creation_can_be_repeated_if_its_rollback_leaves_the_index_entry() {
+    with_real_clock(async {
+        let server = RedisServer::start();
+        let store = FaultyStore::new(server.store());
+        let coordinator = start(long_lease("a"), &store);
+        let _: () = server.run(redis::cmd("SET").arg("orders:1").arg("no stream"));
+        store.fail_next("index_remove", Fault::NotSent);
+        let rejected = coordinator.groups().create(&orders(), group_request(Some(2))).await;
+        assert_eq!(code(rejected), "REDIS_STREAM_PROVISIONING_FAILED");
+        assert!(in_index(&server));
+
+        let _: i64 = server.run(redis::cmd("DEL").arg("orders:1"));
+        create(&coordinator, &orders(), 2).await;
+    });
+}
+
+#[test]
 fn follows_creation_and_deletion_by_peer() {
     with_real_clock(async {
         let server = RedisServer::start();

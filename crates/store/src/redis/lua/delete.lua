@@ -1,7 +1,7 @@
 -- Deletes a group's metadata and history, writes a tombstone and unlocks.
 -- KEYS: 1 metadata, 2 mutex, 3 history, 4 tombstone
 -- ARGV: 1 token, 2 '1' to check the version, 3-5 expected version, then the tombstone's
--- field-value pairs, if any
+-- field-value pairs
 local FIRST_FIELD = 6
 local holder, wrong_type = mutex_holder(KEYS[2])
 if wrong_type then
@@ -33,11 +33,9 @@ local function roll_back(reply)
   return reply
 end
 redis.call('DEL', KEYS[4])
-if #ARGV >= FIRST_FIELD then
-  local written = redis.pcall('HSET', KEYS[4], unpack(ARGV, FIRST_FIELD))
-  if is_error(written) then
-    return roll_back(written)
-  end
+local written = redis.pcall('HSET', KEYS[4], unpack(ARGV, FIRST_FIELD))
+if is_error(written) then
+  return roll_back(written)
 end
 local deleted = redis.pcall('DEL', KEYS[1], KEYS[3])
 if is_error(deleted) then

@@ -29,7 +29,7 @@ fn tombstone(group: &GroupKey) -> Tombstone {
 async fn deleted(fixture: &Backend, group: &GroupKey, tombstone: &Tombstone) {
     let version = create_group(&*fixture.store, group).await;
     let (token, _) = lock_and_load(&*fixture.store, group, None).await;
-    expect_applied(fixture.store.delete(group, &token, Some(&version), Some(tombstone)).await);
+    expect_applied(fixture.store.delete(group, &token, Some(&version), tombstone).await);
 }
 
 pub(crate) async fn create_keeps_the_mutex(fixture: &Backend) {
@@ -169,7 +169,7 @@ pub(crate) async fn invalid_tombstone_does_not_block_creation(fixture: &Backend)
     fixture.put_string(&key, "no hash");
     let (token, _) = lock_and_load(&*fixture.store, &foreign, None).await;
     let left = tombstone(&foreign);
-    let outcome = fixture.store.delete(&foreign, &token, Some(&version), Some(&left)).await;
+    let outcome = fixture.store.delete(&foreign, &token, Some(&version), &left).await;
     assert_wrong_type(&outcome, &key, "holds a string, not a tombstone");
     assert_eq!(
         [fixture.key_type(&key), fixture.key_type(&fixture.keys.metadata(&foreign))],
@@ -181,7 +181,7 @@ pub(crate) async fn invalid_tombstone_does_not_block_creation(fixture: &Backend)
     assert_eq!(fixture.key_type(&key), "string");
     fixture.remove(&key);
     let (token, _) = lock_and_load(&*fixture.store, &foreign, None).await;
-    expect_applied(fixture.store.delete(&foreign, &token, Some(&version), Some(&left)).await);
+    expect_applied(fixture.store.delete(&foreign, &token, Some(&version), &left).await);
     assert_eq!(fixture.key_type(&key), "hash");
 }
 
@@ -201,7 +201,7 @@ pub(crate) async fn delete_preserves_history_of_wrong_type(fixture: &Backend) {
     let (token, _) = lock_and_load(&*fixture.store, &group, None).await;
     // Even a forced deletion must not remove an unrelated key.
     for expected in [Some(&version), None] {
-        let outcome = fixture.store.delete(&group, &token, expected, Some(&tombstone(&group))).await;
+        let outcome = fixture.store.delete(&group, &token, expected, &tombstone(&group)).await;
         assert_wrong_type(&outcome, &key, "holds a string, not a history");
         assert_eq!(
             [fixture.key_type(&key), fixture.key_type(&fixture.keys.metadata(&group))],
@@ -218,7 +218,7 @@ pub(crate) async fn delete_leaves_expiring_tombstone_and_unlocks(fixture: &Backe
     let mut write = full_write("{}", 1);
     write.history = Some("{}".into());
     let version = expect_applied(fixture.store.create(&group, &creator, None, &write).await);
-    expect_applied(fixture.store.delete(&group, &creator, Some(&version), Some(&tombstone(&group))).await);
+    expect_applied(fixture.store.delete(&group, &creator, Some(&version), &tombstone(&group)).await);
     assert_eq!(fixture.key_type(&fixture.keys.metadata(&group)), "none");
     assert_eq!(fixture.key_type(&fixture.keys.history(&group)), "none");
     match (fixture.server(), fixture.ttl_ms(&fixture.keys.tombstone(&group))) {
@@ -239,7 +239,7 @@ pub(crate) async fn delete_rejects_stale_version(fixture: &Backend) {
     let (token, _) = lock_and_load(&*fixture.store, &group, None).await;
     let left = tombstone(&group);
     assert_conflict(
-        &fixture.store.delete(&group, &token, Some(&stale), Some(&left)).await,
+        &fixture.store.delete(&group, &token, Some(&stale), &left).await,
         Conflict::VersionMismatch,
     );
     assert_eq!(fixture.key_type(&fixture.keys.metadata(&group)), "hash");
@@ -247,10 +247,7 @@ pub(crate) async fn delete_rejects_stale_version(fixture: &Backend) {
     assert!(is_unlocked(&*fixture.store, &group).await);
     let (token, _) = lock_and_load(&*fixture.store, &group, None).await;
     fixture.remove(&fixture.keys.metadata(&group));
-    assert_conflict(
-        &fixture.store.delete(&group, &token, Some(&version), Some(&left)).await,
-        Conflict::Missing,
-    );
+    assert_conflict(&fixture.store.delete(&group, &token, Some(&version), &left).await, Conflict::Missing);
     assert!(is_unlocked(&*fixture.store, &group).await);
 }
 
@@ -266,7 +263,7 @@ pub(crate) async fn delete_without_version_is_unconditional(fixture: &Backend) {
     for damaged in damage {
         damaged();
         let (token, _) = lock_and_load(&*fixture.store, &group, None).await;
-        expect_applied(fixture.store.delete(&group, &token, None, Some(&left)).await);
+        expect_applied(fixture.store.delete(&group, &token, None, &left).await);
         assert_eq!(fixture.key_type(&key), "none");
         assert_eq!(fixture.key_type(&fixture.keys.tombstone(&group)), "hash");
         assert!(is_unlocked(&*fixture.store, &group).await);
@@ -274,25 +271,18 @@ pub(crate) async fn delete_without_version_is_unconditional(fixture: &Backend) {
     }
 }
 
-pub(crate) async fn delete_without_a_tombstone_leaves_none(fixture: &Backend) {
-    let group = group("orders");
-    deleted(fixture, &group, &tombstone(&group)).await;
-    let creator = token();
-    let read = tombstone(&group);
-    let version =
-        expect_applied(fixture.store.create(&group, &creator, Some(&read), &full_write("{}", 34)).await);
-    expect_applied(fixture.store.delete(&group, &creator, Some(&version), None).await);
-    assert_eq!(fixture.key_type(&fixture.keys.metadata(&group)), "none");
-    assert_eq!(fixture.key_type(&fixture.keys.tombstone(&group)), "none");
-    assert!(is_unlocked(&*fixture.store, &group).await);
-}
-
 pub(crate) async fn delete_needs_the_mutex(fixture: &Backend) {
     let group = group("orders");
     let version = create_group(&*fixture.store, &group).await;
-    assert_conflict(&fixture.store.delete(&group, &token(), None, None).await, Conflict::MutexLost);
+    assert_conflict(
+        &fixture.store.delete(&group, &token(), None, &Tombstone::default()).await,
+        Conflict::MutexLost,
+    );
     let (holder, _) = lock_and_load(&*fixture.store, &group, None).await;
-    assert_conflict(&fixture.store.delete(&group, &token(), Some(&version), None).await, Conflict::MutexLost);
+    assert_conflict(
+        &fixture.store.delete(&group, &token(), Some(&version), &Tombstone::default()).await,
+        Conflict::MutexLost,
+    );
     assert!(fixture.store.extend_lock(&group, &holder).await.unwrap());
     assert_eq!(fixture.key_type(&fixture.keys.metadata(&group)), "hash");
 }

@@ -3,6 +3,7 @@
 use std::assert_matches;
 use std::time::Duration;
 
+use rsc_group_core::Tombstone;
 use rsc_store::{Conflict, LockResult, StoreError, WriteOutcome};
 
 use crate::support::backend::Backend;
@@ -168,7 +169,7 @@ pub(crate) async fn reports_wrong_key_type(fixture: &Backend) {
     let writes = [
         fixture.store.commit(&group, &token, &version, &lease_write(&[("m", "{}")])).await,
         fixture.store.create(&group, &token, None, &full_write("{}", 1)).await,
-        fixture.store.delete(&group, &token, None, None).await,
+        fixture.store.delete(&group, &token, None, &Tombstone::default()).await,
     ];
     for outcome in writes {
         match outcome {
