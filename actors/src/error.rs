@@ -4,8 +4,8 @@ use std::error::Error;
 use std::fmt;
 use std::sync::Arc;
 
-use rsc_group_core::{CommandError, LoadError};
-use rsc_protocol::{ErrorCode, GroupKey};
+use rsc_group_core::{CommandError, LoadError, Tombstone};
+use rsc_protocol::{Epoch, ErrorCode, GroupKey};
 use rsc_store::{StoreError, unavailable_commands};
 
 /// The result of a coordinator request.
@@ -419,15 +419,22 @@ impl From<LoadError> for Corruption {
 /// The reason why a group does not exist.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Absence {
-    /// There is neither metadata nor a tombstone.
+    /// The group was never created, or its creation was rolled back.
     #[error("no such group exists")]
     Unknown,
-    /// The group has a tombstone.
+    /// The group has the tombstone of a deletion.
     #[error("the group was deleted")]
     Deleted,
     /// Another group has the same metadata key.
     #[error("no such group exists: its key belongs to another group")]
     KeyCollision,
+}
+
+impl Absence {
+    /// Returns why the group of `tombstone` is absent. That of a rolled-back creation has no epoch.
+    pub fn of(tombstone: &Tombstone) -> Self {
+        if tombstone.group_epoch == Epoch(0) { Self::Unknown } else { Self::Deleted }
+    }
 }
 
 /// A failed transaction, or a failed attempt at one.

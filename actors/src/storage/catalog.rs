@@ -60,8 +60,8 @@ impl Catalog {
                 Presence::Unhealthy(CoordinatorError::corrupt(group, Corruption::WrongType(found)))
             }
             ReadResult::Missing { tombstone, .. } => {
-                if tombstone.is_some_and(|tombstone| tombstone.belongs_to(group)) {
-                    return Ok(Presence::Absent(Absence::Deleted));
+                if let Some(tombstone) = tombstone.filter(|tombstone| tombstone.belongs_to(group)) {
+                    return Ok(Presence::Absent(Absence::of(&tombstone)));
                 }
                 if self.should_exist(group).await.map_err(failed)? {
                     Presence::Unhealthy(CoordinatorError::missing(group))

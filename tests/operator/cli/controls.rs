@@ -271,10 +271,12 @@ async fn start_position_never_moves_an_existing_read_position() {
     redis.exec(&["DEL", "redis-stream:coord:{orders:g}:tombstone"]);
     expect(&cli, "create orders g --shards 1 --start latest", 2, "rsc seek").await;
 
-    // The first attempt leaves a Redis consumer group on shard 0.
+    // A failed attempt leaves a Redis consumer group on shard 0.
     publish(&redis, "mail:0", 3);
     redis.exec(&["SET", "mail:1", "x"]);
-    expect(&cli, "create mail g --shards 2 --start latest", 5, "PROVISIONING_FAILED").await;
+    for _ in 0..2 {
+        expect(&cli, "create mail g --shards 2 --start latest", 5, "PROVISIONING_FAILED").await;
+    }
     redis.exec(&["DEL", "mail:1"]);
     redis.exec(&["EVAL", "redis.pcall('XGROUP', 'CREATE', KEYS[1], 'g', 0)", "1", "mail:0"]);
     expect(&cli, "create mail g --shards 2 --start latest", 0, "created").await;

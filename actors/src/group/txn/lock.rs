@@ -58,7 +58,7 @@ impl UnusableKey {
     pub(super) async fn classify(self, txn: &Txn<'_>) -> TxnError {
         match self {
             Self::Missing { tombstone: Some(tombstone) } if tombstone.belongs_to(txn.group) => {
-                TxnError::Absent(Absence::Deleted)
+                TxnError::Absent(Absence::of(&tombstone))
             }
             Self::Missing { .. } if txn.state.cache.last_seen().is_some() => TxnError::Missing,
             // Not cached, because an operator may repair the index.

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use rsc_actors::Request;
-use rsc_actors::error::{CoordinatorError, InDoubt, Result};
+use rsc_actors::error::{Absence, CoordinatorError, InDoubt, Result};
 use rsc_actors::storage::catalog::Catalog;
 use rsc_actors::storage::index::{IndexEntry, resolve};
 use rsc_actors::storage::provision::{check_provision, denied, provision};
@@ -444,7 +444,8 @@ async fn check_no_read_position(storage: &Storage, group: &GroupKey, streams: &s
     let failed = |error| CoordinatorError::store_logged(&error, "create a group", &group.hash_tag());
     let was_deleted = matches!(
         storage.store.read(group).await.map_err(failed)?,
-        ReadResult::Missing { tombstone: Some(tombstone), .. } if tombstone.belongs_to(group)
+        ReadResult::Missing { tombstone: Some(tombstone), .. }
+            if tombstone.belongs_to(group) && Absence::of(&tombstone) == Absence::Deleted
     );
     let prefix = group.stream_prefix();
     let name = group.consumer_group();

@@ -1,7 +1,7 @@
 //! Reserves a new group's metadata key, then activates the group or rolls the reservation back.
 
 use rsc_actors::MAX_UNKNOWN_OUTCOME_RETRIES;
-use rsc_actors::error::{CoordinatorError, Corruption, InDoubt, Result};
+use rsc_actors::error::{Absence, CoordinatorError, Corruption, InDoubt, Result};
 use rsc_actors::runtime::backoff::MutexBackoff;
 use rsc_actors::runtime::time::millis;
 use rsc_actors::storage::catalog::Catalog;
@@ -26,6 +26,8 @@ pub(crate) struct Reservation {
     version: StoreVersion,
     /// Redis time when the key was reserved.
     now: Timestamp,
+    /// The key had the tombstone of a deleted group.
+    follows_deletion: bool,
 }
 
 /// Reservation attempts that got no reply. Any of them may have succeeded.
@@ -104,7 +106,8 @@ pub(crate) async fn preview(
     else {
         return Err(CoordinatorError::already_exists(group));
     };
-    Ok(template.build(&admin.storage, group, now, &metadata_token, tombstone.as_ref(), others).group)
+    let deleted = tombstone.as_ref().filter(|stored| Absence::of(stored) == Absence::Deleted);
+    Ok(template.build(&admin.storage, group, now, &metadata_token, deleted, others).group)
 }
 
 fn new_metadata_token() -> String {
@@ -122,6 +125,7 @@ async fn try_reserve(
     let metadata_token = new_metadata_token();
     let mut backoff = MutexBackoff::new();
     let mut unknown_outcomes = 0;
+    let mut follows_deletion = false;
     loop {
         // Use a new token per attempt, so a delayed attempt cannot be mistaken for a later one.
         let token = MutexToken::generate(&admin.storage.settings.instance_id);
@@ -135,19 +139,26 @@ async fn try_reserve(
                 };
                 let group = loaded.group;
                 let version = loaded.store_version;
-                return add_to_index(admin, Reservation { group, token, version, now }).await;
+                return add_to_index(admin, Reservation { group, token, version, now, follows_deletion })
+                    .await;
             }
         };
+        let deleted = tombstone.as_ref().filter(|stored| Absence::of(stored) == Absence::Deleted);
+        follows_deletion = deleted.is_some();
         // A group lost with all Redis data has no tombstone, but its members may still be reading.
         let lost_group = admin.storage.trackers.orphaned_leases.remaining(group).map(|remaining| Tombstone {
             reading_until: now.plus(millis(remaining)),
             ..Tombstone::default()
         });
-        let former = tombstone.as_ref().or(lost_group.as_ref());
+        let former = deleted.or(lost_group.as_ref());
         let creation = template.build(&admin.storage, group, now, &metadata_token, former, others);
         match admin.storage.store.create(group, &token, tombstone.as_ref(), &creation.write).await {
             WriteOutcome::Applied(version) => {
-                return add_to_index(admin, Reservation { group: creation.group, token, version, now }).await;
+                return add_to_index(
+                    admin,
+                    Reservation { group: creation.group, token, version, now, follows_deletion },
+                )
+                .await;
             }
             // The key was created or locked concurrently, or the tombstone expired. Read it again.
             WriteOutcome::Conflict(conflict) => {
@@ -268,9 +279,17 @@ pub(crate) async fn roll_back(
 async fn try_roll_back(storage: &Storage, reservation: &Reservation) -> bool {
     let group = &reservation.group.key;
     // Any instance may have seen the reservation. Without a tombstone, it would report the group as lost.
-    let Ok(tombstone) = lifecycle::delete(&reservation.group, &reservation.version, reservation.now, true)
-    else {
-        return false;
+    let tombstone = if reservation.follows_deletion {
+        let deleted = lifecycle::delete(&reservation.group, &reservation.version, reservation.now, true);
+        let Ok(tombstone) = deleted else { return false };
+        tombstone
+    } else {
+        Tombstone {
+            stream_prefix: group.stream_prefix().to_owned(),
+            consumer_group: group.consumer_group().to_owned(),
+            deleted_at: reservation.now,
+            ..Tombstone::default()
+        }
     };
     let store = &storage.store;
     let is_deleted = match store
@@ -316,7 +335,7 @@ pub(crate) async fn activate(admin: &GroupAdmin, reservation: Reservation) -> Re
 }
 
 async fn try_activate(admin: &GroupAdmin, reservation: Reservation) -> Result<Group> {
-    let Reservation { group, token, version, now } = reservation;
+    let Reservation { group, token, version, now, .. } = reservation;
     let key = group.key.clone();
     let loaded = Loaded::from_snapshot(group, version);
     let (outcome, activated) = admin.actors.activate(&loaded, &token, now).await?;
