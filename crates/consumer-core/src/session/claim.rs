@@ -149,7 +149,7 @@ impl KeyRead {
     }
 
     /// Selects the first rows, as far as their keys were read and their claims are allowed.
-    pub(super) fn finish(self, context: &mut Context<'_>, keys: Vec<Option<Entry>>) -> Selection {
+    pub(super) fn finish(self, context: &Context<'_>, keys: Vec<Option<Entry>>) -> Selection {
         let KeyRead { mut scan, rows, ids, max_claims } = self;
         let first_unread = ids.get(keys.len()).copied();
         let mut keys = ids.into_iter().zip(keys).peekable();
@@ -167,11 +167,7 @@ impl KeyRead {
             }
             last_selected = row.id;
             match parked {
-                Some(entry) => {
-                    let is_foreign = !stored_attempts::is_own(&row, &context.settings().consumer_name);
-                    context.session.fence.has_claimed_foreign |= is_foreign;
-                    unclaimed.push(Slot::new(entry, Attempts::default(), StoredCount::Exact));
-                }
+                Some(entry) => unclaimed.push(Slot::new(entry, Attempts::default(), StoredCount::Exact)),
                 None => to_claim.push(row),
             }
         }
@@ -242,7 +238,6 @@ impl Claim {
         }
         let is_foreign = |slot: &&Slot| self.foreign.binary_search(&slot.entry.position).is_ok();
         let foreign = self.claimed.iter().filter(is_foreign).count();
-        context.session.fence.has_claimed_foreign |= foreign > 0;
         context.report(Notice::MessagesClaimed { foreign, own: self.claimed.len() - foreign });
         Ok(Some(std::mem::take(&mut self.claimed)))
     }

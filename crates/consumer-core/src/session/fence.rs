@@ -11,11 +11,10 @@
 //! its owner, which a script checks before it acknowledges. A session replaces the name by
 //! compare-and-set, and only if its lease is still valid after it has read the old one.
 //!
-//! The name is followed by a count that rises with each batch of acknowledgements. If it is below
-//! what Redis has confirmed, a failover or restart has lost writes, and the session starts over.
+//! The name is followed by a count that rises with each batch of acknowledgements. If it is missing, or
+//! below what Redis has confirmed, a failover or restart has lost writes, and the session starts over.
 
 use super::context::Context;
-use super::fence_entry::Comparison;
 use crate::interface::error::{RequestError, RequestErrorKind};
 use crate::interface::request::{Answer, OwnerCheck, OwnerStep, Reply, Request};
 use crate::model::ids::Task;
@@ -80,14 +79,10 @@ pub(super) fn on_answer(
             "the consumer no longer owns the shard",
         )));
     }
-    match fence.compare(&value, check.confirmed_count) {
-        _ if check.confirmed_count == 0 => fence.is_first_owner = value.is_empty(),
-        Comparison::Outdated if !mutant!(LostWritesIgnored) => {
-            fence.has_lost_writes = true;
-            return None;
-        }
-        Comparison::Missing => fence.was_missing = true,
-        Comparison::Current | Comparison::Outdated => {}
+    let has_taken_over = check.confirmed_count > 0;
+    if has_taken_over && !fence.is_current(&value, check.confirmed_count) && !mutant!(LostWritesIgnored) {
+        fence.has_lost_writes = true;
+        return None;
     }
     context.send(task, Request::AsOwner(OwnerCheck { expected: value, ..check }, step));
     None

@@ -12,7 +12,6 @@ use rsc_protocol::monitoring::EntryId;
 
 use super::claim::{self, Claim, KeyRead, PendingScan, Selection};
 use super::context::{Context, REQUEST_BACKOFF};
-use super::fence_entry::Comparison;
 use super::first_pass::FirstPass;
 use super::lookup::{Conclusion, Lookup};
 use super::retained::RetainedWatch;
@@ -571,9 +570,9 @@ impl Reader {
         let first = slots.first().map(|slot| slot.entry.position);
         let last = slots.last().map(|slot| slot.entry.position);
 
-        let owner = context.session.fence.compare(&check.owner, confirmed_count);
+        let is_owner = context.session.fence.is_current(&check.owner, confirmed_count);
         let is_repeated = first.is_some_and(|first| first <= self.last_read);
-        let is_outdated = owner == Comparison::Outdated && context.has_lease();
+        let is_outdated = !is_owner && context.has_lease();
         if (is_repeated || is_outdated) && !mutant!(LostWritesIgnored) {
             context.session.fence.has_lost_writes = true;
             return self.drop_read(&slots);
@@ -584,8 +583,8 @@ impl Reader {
         if is_late {
             context.report(Notice::LateRead);
         }
-        self.has_taken_over = owner == Comparison::Current;
-        if std::mem::take(&mut context.session.fence.was_missing) || !self.has_taken_over || is_late {
+        self.has_taken_over = is_owner;
+        if !is_owner || is_late {
             return self.drop_read(&slots);
         }
 

@@ -13,21 +13,41 @@ pub(super) fn starts_over(actions: &[Action]) -> bool {
     actions.iter().any(|action| matches!(action, Action::Report { notice: Notice::LostWrites, .. }))
 }
 
-/// No repeated read shows the loss of a claimed message's acknowledgement, so its key would go on without it.
 #[test]
-fn first_owner_starts_over_without_its_fence_only_if_it_has_claimed_messages() {
-    for has_claimed in [false, true] {
-        let pending = if has_claimed { first_message_pending_for("plain-client") } else { Vec::new() };
-        let mut world = World { pending, ..World::default() };
-        let consumer = world.start_with_keys("a");
-        world.wait(consumer, SECOND);
-        let ticket = world.take(consumer, CallKind::Handler).unwrap();
-        world.end(consumer, ticket, &Outcome::Handled);
-        world.wait(consumer, 60 * SECOND);
+fn key_ends_with_its_newest_message_after_the_first_takeover_is_lost() {
+    let mut world = World::default();
+    let consumer = world.start_with_keys("aa");
+    let first = world.take(consumer, CallKind::Handler).unwrap();
+    world.end(consumer, first, &Outcome::Handled);
+    world.wait(consumer, SECOND);
 
-        world.consumers.get_mut(&consumer).unwrap().owners.clear();
-        assert_eq!(starts_over(&world.wait(consumer, 60 * SECOND)), has_claimed);
+    // Redis loses every write, and a read whose reply the session never sees delivers both messages again.
+    let fixture = world.consumers.get_mut(&consumer).unwrap();
+    fixture.owners.clear();
+    fixture.finished.clear();
+    let row =
+        |number| PendingEntry { id: message_id(number), consumer: OWN_NAME.to_owned(), idle: 0, count: 1 };
+    fixture.pending = vec![row(1), row(2)];
+    world.wait(consumer, 60 * SECOND);
+
+    while let Some(ticket) = world.take(consumer, CallKind::Handler) {
+        world.end(consumer, ticket, &Outcome::Handled);
+        world.wait(consumer, SECOND);
     }
+    assert_eq!(world.consumers[&consumer].acknowledged, [1, 1, 2]);
+}
+
+/// An acknowledgement can find the field missing before a read does.
+#[test]
+fn running_message_is_not_acknowledged_once_the_owner_field_is_missing() {
+    let mut world = World::default();
+    let consumer = world.start_with_keys("a");
+    let ticket = world.take(consumer, CallKind::Handler).unwrap();
+
+    world.consumers.get_mut(&consumer).unwrap().owners.clear();
+    world.end(consumer, ticket, &Outcome::Handled);
+    world.wait(consumer, SECOND);
+    assert!(world.consumers[&consumer].acknowledged.is_empty());
 }
 
 #[test]
