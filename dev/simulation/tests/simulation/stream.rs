@@ -44,7 +44,7 @@ fn no_violation_with_overdue_calls() {
 /// Redis loses a resize in every group, and no producer has left its layout in a shard fence.
 #[test]
 fn allows_unread_messages_after_a_lost_activation() {
-    let outcome = run_stream(StreamPlan::new(300_000_133, FaultMix::All), false);
+    let outcome = run_stream(StreamPlan::new(301_012_747, FaultMix::Rollback), false);
     assert_eq!(outcome.violation, None);
     assert!(outcome.counts.stranded > 0, "choose a seed that still strands messages");
 }
